@@ -30,14 +30,14 @@ PAGE: Final = 'ALERTS{severity="critical", alertstate="firing"}'
 
 
 def speed_up(rules: str, speedup: int) -> str:
-    """Divide the durations and lag thresholds in a rule file by `speedup`."""
+    """Divide the durations and the thresholds in seconds in a rule file by `speedup`."""
 
     def shorten_duration(match: re.Match[str]) -> str:
         seconds = int(match["count"]) * SECONDS_PER_UNIT[match["unit"]]
         return f"{seconds // speedup}s"
 
     rules = re.sub(r"\b(?P<count>\d+)(?P<unit>[mhd])\b", shorten_duration, rules)
-    return re.sub(r"_lag_seconds(\[\w+\]\))? > \d+", rf"\g<0> / {speedup}", rules)
+    return re.sub(r"(_lag|:streak)_seconds(\[\w+\]\))? > \d+", rf"\g<0> / {speedup}", rules)
 
 
 @dataclass(frozen=True)

@@ -204,7 +204,7 @@ async def test_node_without_cache_alerts(cluster: Cluster, tmp_path: Path) -> No
         await prometheus.wait_for_alerts("MetastoreProxyCacheUnavailable")
 
 
-async def test_stopped_heartbeat_does_not_page_until_replication_stops(tmp_path: Path) -> None:
+async def test_stopped_heartbeat_pages_once_until_replication_stops(tmp_path: Path) -> None:
     async with (
         dedicated_cluster() as main,
         cluster_with_postgres(main.pair, scratch_directory()) as search,
@@ -222,6 +222,7 @@ async def test_stopped_heartbeat_does_not_page_until_replication_stops(tmp_path:
             await writer.terminate()
             await prometheus.wait_for(STALE_FOR_LONG)
             await prometheus.wait_for_alerts("MetastoreProxyHeartbeatStopped")
+            assert await prometheus.count_pages() == 1
 
             await main.pair.primary.stop()
             await prometheus.wait_for(

@@ -42,6 +42,8 @@ SERIES = {
     "ahead": problem(ProblemCode.CACHE_AHEAD_OF_STANDBY),
     "diverged": problem(ProblemCode.DATABASE_DIVERGED),
     "no-beat": problem(ProblemCode.HEARTBEAT_STOPPED),
+    "no-beat-2": problem(ProblemCode.HEARTBEAT_STOPPED, "replica-2"),
+    "beat-age-2": series("metastore_proxy_heartbeat_age_seconds", "replica-2"),
     "lag": series("metastore_proxy_replica_lag_seconds"),
     "cache-lag": series("metastore_proxy_cache_lag_seconds"),
     "hits": series("metastore_proxy_cache_hits_total"),
@@ -209,6 +211,30 @@ INCIDENTS = {
         hits      01111111111111111111
         queries   01111111111111111111
         expected  ....................
+    """,
+    "the heartbeat stops, and the only replica node restarts": """
+        no-beat   .1111111..111....
+        expected  ......PPPPPPPPP..
+    """,
+    "the heartbeat stops, and then writes fail too": """
+        no-beat   11111111111111....
+        primary   111111110000001111
+        expected  .....PPPPPPPPPPP..
+    """,
+    "the heartbeat writers restart slowly, twice": """
+        no-beat   .1111.1111...
+        no-beat-2 .1111.1111...
+        expected  .............
+    """,
+    "the heartbeat resumes a little after a database outage": """
+        no-beat   .111111111....
+        primary   10000001111111
+        expected  ..PPPPPPP.....
+    """,
+    "one node misses the heartbeat after a failover": """
+        no-beat    1111111111
+        beat-age-2 1111111111
+        expected   ..........
     """,
     "a standby is late every 15 minutes": """
         diverged  111............111..

@@ -164,6 +164,46 @@ async def test_blocked_port_pages_until_it_is_opened(
             assert await prometheus.count_pages() == 1
 
 
+async def test_rare_searches_page_only_if_they_keep_failing(
+    cluster: Cluster,
+    search_cluster: Cluster,
+    quickwit: QuickwitLauncher,
+    report: Reporter,
+    tmp_path: Path,
+) -> None:
+    is_search_only = search_cluster is not cluster
+    replica = search_cluster.add_replica(
+        proxy={"search_only": is_search_only}, advertise_address=FIREWALL_HOST
+    )
+    async with firewall(replica) as is_open:
+        searcher = await start_searcher(search_cluster, quickwit, is_search_only=is_search_only)
+        prometheus = PrometheusServer(
+            tmp_path, search_cluster.nodes, speedup=SPEEDUP, quickwit_nodes=quickwit.nodes
+        )
+
+        async def fail_one_search_in(minutes: float) -> None:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(prometheus.let_pass(minutes))
+                with pytest.raises(QuickwitError):
+                    await searcher.request("GET", f"/api/v1/{INDEX_ID}/search?query=*")
+
+        async with prometheus:
+            await prometheus.let_pass(minutes=2)
+            is_open.clear()
+            await fail_one_search_in(minutes=5)
+            await fail_one_search_in(minutes=5)
+            await fail_one_search_in(minutes=5)
+            (page,) = await prometheus.query(PAGE)
+            assert page.labels["alertname"] == "QuickwitSearchesFailing"
+
+            is_open.set()
+            assert await search_numbers(searcher) == {1: 1}
+            succeeded = time.monotonic()
+            await prometheus.wait_for(f"absent({PAGE})", timeout=240 / SPEEDUP)
+            report(f"ended {time.monotonic() - succeeded:.0f} s after a search succeeded")
+            assert await prometheus.count_pages() == 1
+
+
 async def test_mistakes_and_a_database_outage_do_not_page(
     cluster: Cluster,
     search_cluster: Cluster,

@@ -179,7 +179,7 @@ tests:
                 Nodes: replica-1 replica-2
               runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycacheunavailable
 
-  - name: A stopped heartbeat is only a warning, until replication stops too
+  - name: A stopped heartbeat pages, and the stale cache takes over when replication stops too
     interval: 1m
     input_series:
       - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1"}
@@ -194,7 +194,7 @@ tests:
       - expr: *firing
         eval_time: 18m
         exp_samples:
-          - {labels: '{alertname="MetastoreProxyHeartbeatStopped", severity="warning"}', value: 1}
+          - {labels: '{alertname="MetastoreProxyHeartbeatStopped", severity="critical"}', value: 1}
       - expr: *firing
         eval_time: 25m
         exp_samples:
@@ -236,7 +236,7 @@ tests:
       - expr: *firing
         eval_time: 20m
         exp_samples:
-          - {labels: '{alertname="MetastoreProxyHeartbeatStopped", severity="warning"}', value: 1}
+          - {labels: '{alertname="MetastoreProxyHeartbeatStopped", severity="critical"}', value: 1}
           - {labels: '{alertname="MetastoreProxyCacheStale", severity="critical"}', value: 1}
           - {labels: '{alertname="MetastoreProxyReplicationLag", severity="warning"}', value: 1}
 

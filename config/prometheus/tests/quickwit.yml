@@ -1,5 +1,5 @@
 # Run with `promtool test rules`. Each check lists every alert that fires, so an extra one fails it.
-# tests/monitoring/test_quickwit_alerts.py follows these two alerts through more incidents.
+# test_quickwit_alerts.py and test_rare_calls.py in tests/monitoring follow these two alerts through more incidents.
 rule_files:
   - ../../helm/metastore-proxy/rules/recording.yml
   - ../../helm/metastore-proxy/rules/alerts.yml
@@ -18,6 +18,17 @@ tests:
     promql_expr_test:
       - expr: &firing count by (alertname, severity) (ALERTS{alertstate="firing"})
         eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="QuickwitSearchesFailing", severity="critical"}', value: 1}
+
+  - name: A searcher gets one search in five minutes, and each one fails
+    interval: 1m
+    input_series:
+      - series: quickwit_grpc_requests_total{job="quickwit", instance="searcher-1", grpc_service="metastore", kind="client", metastore_kind="read_replica", rpc="list_indexes_metadata", status="cancelled"}
+        values: _ 3x4 6x4 9x4 12x4
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
         exp_samples:
           - {labels: '{alertname="QuickwitSearchesFailing", severity="critical"}', value: 1}
 

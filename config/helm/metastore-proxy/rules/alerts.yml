@@ -84,6 +84,23 @@ groups:
             Nodes:{{ range printf "metastore_proxy:cache_stale{namespace=%q, job=%q, database=%q}" $labels.namespace $labels.job $labels.database | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycachestale
 
+      # `for` outlasts a restart or a rollout of the writers. Without a primary, MetastoreProxyWritesFailing reports the cause.
+      - alert: MetastoreProxyHeartbeatStopped
+        expr: |
+          count by (namespace, job, database) (
+            metastore_proxy:heartbeat_stopped
+            unless on (namespace, job) metastore_proxy:writes_unavailable
+          )
+        for: 5m
+        keep_firing_for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The heartbeat{{ with $labels.database }} of {{ . }}{{ end }} has stopped"
+          description: >-
+            Data counts as stale although it appears current, so searches move to the primary database.
+            Start a primary node or `metastore-proxy heartbeat`.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyheartbeatstopped
+
       # These calls fail with a client error, which MetastoreProxyHighErrorRate does not count.
       - alert: MetastoreProxyDuplicateIndex
         expr: count by (namespace, job) (metastore_proxy_problem{problem="duplicate_index_uid"})
@@ -134,6 +151,9 @@ groups:
       # Fires once per searcher. Without `use_metastore_read_replica`, as in a search-only cluster, a searcher's
       # calls count as `primary`. So do those of indexers, the janitor and the index API, which fail in every
       # database outage. They therefore count only on a node whose searches depend on them, and are failing.
+      #
+      # The ratio covers a busy searcher, and the streak one whose searches are minutes apart. A streak can look
+      # up to two minutes longer than it was, so its threshold keeps a fault of under a minute from paging.
       - alert: QuickwitSearchesFailing
         expr: |
           max by (namespace, job, instance) (
@@ -144,6 +164,7 @@ groups:
               unless on (namespace, job, instance) quickwit_grpc_requests_total{metastore_kind="read_replica"}
             )
           ) > 0.2
+          or group by (namespace, job, instance) (metastore_proxy:failed_lists:streak_seconds > 180)
         for: 3m
         keep_firing_for: 2m
         labels: {severity: critical}
@@ -154,7 +175,7 @@ groups:
 
       # For Quickwit's own metastore nodes. Our primary nodes export the same metric, but have the alerts above.
       # An indexer that cannot acquire its shards or stage a split never tries to publish, so those calls count too.
-      # `for` is longer than the range, so that a single error does not page.
+      # `for` is longer than the range, so that a single error does not page. The streak covers writes that are minutes apart.
       - alert: QuickwitWritesFailing
         expr: |
           sum by (namespace, job) (
@@ -168,6 +189,7 @@ groups:
           sum by (namespace, job) (rate(quickwit_grpc_requests_total{
             metastore_kind="primary", status="success", rpc="publish_splits"
           }[3m])) > 0
+          or group by (namespace, job) (metastore_proxy:failed_writes:streak_seconds > 180)
         for: 4m
         keep_firing_for: 2m
         labels: {severity: critical}
@@ -225,19 +247,6 @@ groups:
           summary: "{{ $value }} node(s) have stale data{{ with $labels.database }} from {{ . }}{{ end }}"
           description: Their reads go to other nodes where possible. Check replication on the standby, the database clocks and the heartbeat writers.
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyreplicationlag
-
-      - alert: MetastoreProxyHeartbeatStopped
-        expr: |
-          count by (namespace, job, database) (
-            metastore_proxy:heartbeat_stopped
-            unless on (namespace, job) metastore_proxy:writes_unavailable
-          )
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "The heartbeat{{ with $labels.database }} of {{ . }}{{ end }} has stopped"
-          description: Data counts as stale although it appears current. Start a primary node or `metastore-proxy heartbeat`.
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyheartbeatstopped
 
       # A waiting cache pages with MetastoreProxyDatabaseLostData instead.
       - alert: MetastoreProxyCacheDegraded

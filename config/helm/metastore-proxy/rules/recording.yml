@@ -152,6 +152,75 @@ groups:
             kind!="server", exported_kind!="server", rpc=~"list_indexes_metadata|list_splits"
           }[2m]))
 
+      # Streaks of failures in Quickwit, whose calls can be too rare for a rate
+      #
+      # A streak starts with a failed call. It ends with a success, or after ten minutes without another failure.
+      # Each RPC has its own, because one can keep failing while the call before it succeeds.
+
+      # The current time, for each counter that has changed in the last minute. Quickwit creates a counter
+      # with its first call, which `increase` would miss. `last_over_time` bridges failed scrapes.
+      - record: metastore_proxy:recent_call:timestamp
+        expr: |
+          timestamp(
+            quickwit_grpc_requests_total{rpc=~"list_indexes_metadata|list_splits|open_shards|acquire_shards|stage_splits|publish_splits"} > 0
+            unless quickwit_grpc_requests_total == last_over_time(quickwit_grpc_requests_total{metastore_kind!=""}[10m] offset 1m)
+          )
+
+      - record: metastore_proxy:recent_search:timestamp
+        expr: |
+          timestamp(
+            quickwit_search_root_search_requests_total > 0
+            unless quickwit_search_root_search_requests_total == last_over_time(quickwit_search_root_search_requests_total[10m] offset 1m)
+          )
+
+      # The failed calls that count for QuickwitSearchesFailing, which explains the conditions.
+      - record: metastore_proxy:failed_list:timestamp
+        expr: |
+          max by (namespace, job, instance, metastore_kind, rpc) (
+            metastore_proxy:recent_call:timestamp{kind!="server", exported_kind!="server", rpc=~"list_.+", status!="success"}
+          )
+          and on (namespace, job, instance, metastore_kind) (
+            metastore_proxy:recent_call:timestamp{metastore_kind="read_replica"}
+            or (
+              metastore_proxy:recent_call:timestamp{metastore_kind="primary"}
+              and on (namespace, job, instance) metastore_proxy:recent_search:timestamp{status=~"plan-error|plan-cancelled"}
+              unless on (namespace, job, instance) quickwit_grpc_requests_total{metastore_kind="read_replica"}
+            )
+          )
+
+      # When a searcher's streak started. The last line ends the streak of a pod that is no longer a target.
+      - record: metastore_proxy:first_failed_list:timestamp
+        expr: |
+          (metastore_proxy:first_failed_list:timestamp or metastore_proxy:failed_list:timestamp)
+          and last_over_time(metastore_proxy:failed_list:timestamp[10m])
+          unless on (namespace, job, instance, metastore_kind, rpc) metastore_proxy:recent_call:timestamp{status="success"}
+          unless on (namespace, job, instance) metastore_proxy:recent_search:timestamp{status="success"}
+          unless on (namespace, job, instance) (last_over_time(up[10m]) unless up)
+
+      # The time from the first failure of a searcher's streak to the latest.
+      - record: metastore_proxy:failed_lists:streak_seconds
+        expr: last_over_time(metastore_proxy:failed_list:timestamp[10m]) - metastore_proxy:first_failed_list:timestamp
+
+      # The same three rules for QuickwitWritesFailing. Any published split ends a cluster's streaks.
+      - record: metastore_proxy:failed_write:timestamp
+        expr: |
+          max by (namespace, job, rpc) (
+            metastore_proxy:recent_call:timestamp{
+              metastore_kind="primary", kind!="client", exported_kind!="client", rpc!~"list_.+", status!="success"
+            }
+            unless on (namespace, job, instance) last_over_time(metastore_proxy_build_info[3m])
+          )
+
+      - record: metastore_proxy:first_failed_write:timestamp
+        expr: |
+          (metastore_proxy:first_failed_write:timestamp or metastore_proxy:failed_write:timestamp)
+          and last_over_time(metastore_proxy:failed_write:timestamp[10m])
+          unless on (namespace, job, rpc) metastore_proxy:recent_call:timestamp{status="success"}
+          unless on (namespace, job) metastore_proxy:recent_call:timestamp{rpc="publish_splits", status="success"}
+
+      - record: metastore_proxy:failed_writes:streak_seconds
+        expr: last_over_time(metastore_proxy:failed_write:timestamp[10m]) - metastore_proxy:first_failed_write:timestamp
+
       # Per cluster
 
       - record: metastore_proxy:requests:rate2m
