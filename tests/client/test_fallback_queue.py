@@ -699,7 +699,7 @@ async def test_long_queue_takes_no_quadratic_time(
     names = {node.address: node.name for node in nodes.all}
     gate = Gate()
 
-    async def attempt(_call: ClientCall, candidate: Candidate, *_: object) -> str:
+    async def attempt(_call: ClientCall, candidate: Candidate, *_: object, **__: object) -> str:
         """Stand in for gRPC, which would take most of the test's time."""
         if candidate.name == nodes.primary.address:
             await gate()
