@@ -4,7 +4,8 @@ asyncio resolves host names in its default executor, and asyncpg offers no other
 name. Lookups cannot be canceled, so during a DNS outage, reconnection attempts would occupy every
 worker thread and then keep the process from exiting.
 
-Workaround for Python 3.11.7: see `test_hung_lookups_block_neither_the_executor_nor_shutdown`.
+Workaround for CPython (last checked with 3.11.7): see
+`test_hung_lookups_block_neither_the_executor_nor_shutdown`.
 
 One lost packet delays a lookup by 5 s, which would make a healthy database server look dead. A slow
 lookup therefore returns the previous addresses, and its own result applies to later connections.

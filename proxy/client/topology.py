@@ -85,9 +85,9 @@ def _update_known_nodes(
 ) -> dict[str, str]:
     """Add the nodes on the primaries' database, and remove those that are caching another.
 
-    This memory ends when the client restarts, and does not cover a replaced pod. In a recovery on a
-    new server, such a node's waiting cache is then foreign, and gets no calls until the node and
-    the primaries use the same server.
+    A client that has restarted knows no nodes, and no client knows a pod's replacement. During a
+    recovery on a new server, an unknown node with a waiting cache counts as foreign. It gets no
+    calls until it uses the same server as the primaries.
     """
     known_nodes = dict(previous)
     for backend in backends:

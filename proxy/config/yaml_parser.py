@@ -38,7 +38,10 @@ class Unquoted:
 class _TabReader(Reader):
     """Lets a tab separate tokens like a space. As YAML requires, it still cannot indent a line.
 
-    The scanner copies values with `prefix`, so a tab inside a value is preserved.
+    The scanner copies values with `prefix`, so a tab inside a value is preserved. This relies on
+    the internals of the library's reader, because its scanner rejects tabs that YAML allows.
+
+    Workaround for ruamel.yaml 0.19.1: see `test_tabs_separate_like_spaces`.
     """
 
     def peek(self, index: int = 0) -> str:

@@ -38,7 +38,8 @@ _TCP_OPTIONS: Final = {
     "TCP_USER_TIMEOUT": 8000,
 }
 # OpenSSL's output buffer grows to fit the largest statement, and never shrinks.
-# Workaround for Python 3.11.7 and OpenSSL 3.0.19: see `test_large_statement_over_tls`.
+# Workaround for CPython (last checked with 3.11.7, OpenSSL 3.0.19): see
+# `test_large_statement_over_tls`.
 MAX_TLS_BUFFER_BYTES: Final = 1024 * 1024
 # How long a server that the node has left may keep a read waiting. It may be frozen, and a
 # connection that is in use cannot be pinged.

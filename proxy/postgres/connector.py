@@ -351,8 +351,8 @@ class Connector:
         A stopped heartbeat makes the primary lag too. Its lag counts as zero without a connection.
 
         A list that is still open on the primary keeps that connection's old measurement in use.
-        Behind an address that balances between both, a stalled standby can therefore pass until the
-        list ends. The node reports its data as stale meanwhile.
+        If an address balances between the primary and a standby, a stalled standby can therefore
+        seem to keep up until the list ends. The node reports its data as stale meanwhile.
         """
         if not self._read_only or not server.info.in_recovery:
             return False
@@ -390,8 +390,8 @@ class Connector:
         """Return whether to leave a server, now that a login has selected this one or none.
 
         A reader leaves a promoted standby once its address leads to a standby again. Through a
-        pooler, that works only if the address leads to another pooler. One that is merely
-        reconfigured must close its own sessions, as PgBouncer does on `RECONNECT`.
+        pooler, that works only if the address now leads to a different pooler. A pooler that is
+        merely reconfigured must close its own sessions, as PgBouncer does on `RECONNECT`.
         """
         if self.selector.timelines.is_superseded(server.info):
             return True

@@ -56,7 +56,7 @@ class Database:
         quota = max(1, settings.max_connections - RESERVED_CONNECTIONS)
         self.stream_quota = asyncio.Semaphore(quota)
         # Of the connections that streams leave free, one is for short lists and one for other RPCs.
-        # While slow lists hold all the rest, a write to a locked index can delay the other indexes.
+        # A write that waits for an index's lock can occupy the latter, and delay other indexes.
         self.list_quota = asyncio.Semaphore(quota + 1)
 
     def explain(self, error: BaseException) -> str:

@@ -113,7 +113,11 @@ class Candidate:
 
     @property
     def is_stale_last_resort(self) -> bool:
-        """Whether it is a working replica node that ranks last only because its data is stale."""
+        """Whether it is a working replica node that ranks last only because its data is stale.
+
+        `RESPONDING` has no other meaning for a replica node, because `list_candidates` omits those
+        that fail their health check, and a relay is a different kind of candidate.
+        """
         return self.kind is CandidateKind.REPLICA_NODE and self.condition is Condition.RESPONDING
 
     @property

@@ -16,9 +16,10 @@ class StreamProgress:
     gRPC reveals only whole messages, and on a slow link each takes seconds. How long a stream may
     be silent therefore depends on how long its earlier messages took.
 
-    A node can still appear frozen: during a list of splits below about 0.3 Mbit/s, or during any
-    other response that takes over a second, including the first message of a list from Quickwit's
-    own replica node. The transfer then restarts on another node, and the last one is waited for.
+    A working node can still appear frozen if a list of splits arrives at less than about
+    0.3 Mbit/s, or if any other response takes over a second. The latter includes the first message
+    of a list from Quickwit's own replica node. The read then restarts on another node, unless no
+    other node is left.
     """
 
     def __init__(self, max_silence: float) -> None:

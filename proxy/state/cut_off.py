@@ -52,7 +52,8 @@ def _replacements(node: NodeReport) -> dict[str, float]:
     """Return the `fresh_peers` that a node would forward all of its searches to if it could.
 
     With static discovery, gossip also shows nodes that it never calls or is compared with, such as
-    one on an empty replacement of a lost database. A backend that has never responded may be any.
+    one on an empty replacement of a lost database. A backend without a node ID could be any of the
+    fresh peers.
     """
     needed = {own.name for own in node.upstreams}
     node_ids = {

@@ -1,4 +1,4 @@
-"""TLS for the gRPC and HTTP ports: loading and reloading the files, and checking certificates."""
+"""TLS files and certificate checks for the gRPC and HTTP ports, PostgreSQL and OTLP."""
 
 from proxy.tls.files import (
     TlsFiles,

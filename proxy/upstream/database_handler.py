@@ -136,8 +136,8 @@ class DatabaseHandler:
     ) -> AsyncGenerator[T, None]:
         self._metastore.check_access(call.method)
         ticket = self._admission.admit(call.method)
-        # A large list holds its connection while its caller reads. With the defaults, a searcher
-        # with more than eight such lists open can lose them if it pauses for over 5 seconds.
+        # A large list holds its connection while its caller reads. If other calls are waiting for a
+        # connection, a stream whose caller stops reading is closed early.
         is_pool_starved = self._metastore.database.pool.is_starved
         call.contention_checks.append(is_pool_starved)
         try:
