@@ -19,6 +19,7 @@ REQUEST_RATE: Final = "metastore_proxy.request_rate"
 PROBE_FAILING: Final = "metastore_proxy.probe_failing"
 LAG_ESTIMATE: Final = "metastore_proxy.lag_estimate"
 CACHE_ONLY: Final = "metastore_proxy.cache_only"
+OWN_DATA: Final = "metastore_proxy.own_data"
 CACHE_TIMESTAMP: Final = "metastore_proxy.cache_timestamp"
 LAST_SEARCH: Final = "metastore_proxy.last_search"
 
@@ -39,6 +40,7 @@ class MemberReport:
         is_probe_failing: See `NodeState.is_probe_failing`.
         is_lag_estimate: Whether its lag is only an estimate, because there is no heartbeat.
         is_cache_only: Whether it serves searches from its cache without a database.
+        serves_own_data: See `NodeState.serves_own_data`.
         cache_timestamp: The Unix time up to which the cache is complete. Reported only while
             `is_cache_only`, when it no longer changes.
         last_search: See `Metrics.last_search`. Quickwit's nodes do not report it.
@@ -49,6 +51,7 @@ class MemberReport:
     is_probe_failing: bool = False
     is_lag_estimate: bool = False
     is_cache_only: bool = False
+    serves_own_data: bool = False
     cache_timestamp: float | None = None
     last_search: float | None = None
 
@@ -67,6 +70,7 @@ class MemberReport:
             is_probe_failing=keys.get(PROBE_FAILING) == "true",
             is_lag_estimate=keys.get(LAG_ESTIMATE) == "true",
             is_cache_only=keys.get(CACHE_ONLY) == "true",
+            serves_own_data=keys.get(OWN_DATA) == "true",
             cache_timestamp=_parse_number(keys.get(CACHE_TIMESTAMP, "")),
             last_search=_parse_number(keys.get(LAST_SEARCH, "")),
         )
@@ -79,6 +83,7 @@ class MemberReport:
             PROBE_FAILING: "true" if self.is_probe_failing else "false",
             LAG_ESTIMATE: "true" if self.is_lag_estimate else "false",
             CACHE_ONLY: "true" if self.is_cache_only else "false",
+            OWN_DATA: "true" if self.serves_own_data else "false",
             CACHE_TIMESTAMP: "" if self.cache_timestamp is None else f"{self.cache_timestamp:.0f}",
             LAST_SEARCH: "" if self.last_search is None else f"{self.last_search:.0f}",
         }

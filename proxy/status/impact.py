@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from proxy.problems import ProblemCode, ProblemKind, codes_of
@@ -45,7 +45,23 @@ class Impact:
 
 
 def search_impact(status: Status) -> Impact:
-    """Describe which nodes the ranking gives searches to."""
+    """Describe which nodes serve searches."""
+    best = _rank_nodes(status)
+    # Searchers call every node that is ready in gossip, and an outdated one need not forward their
+    # searches to the best node, as with `proxy.forward: false` or a higher `proxy.max_lag`.
+    advertised = [node for node in status.nodes_of(NodeKind.REPLICA) if node.is_ready_in_gossip]
+    outdated = _in_condition(advertised, NodeCondition.STALE, NodeCondition.CACHE_ONLY)
+    serving = [node for node in outdated if node.serves_own_data]
+    if serving and (not best or len(serving) == len(advertised)):
+        return _describe_replicas(status, serving)
+    impact = _describe_best(status, best, advertised)
+    if serving and best[0] not in outdated:
+        return replace(impact, text=f"{impact.text} Some are served {_describe_data(serving)}.")
+    return impact
+
+
+def _rank_nodes(status: Status) -> list[NodeStatus]:
+    """Return the nodes that the ranking gives searches to."""
     nodes = {node.name: node for node in status.nodes}
     backends = {
         name: backend for name, node in nodes.items() if (backend := _to_backend(node)) is not None
@@ -55,7 +71,12 @@ def search_impact(status: Status) -> Impact:
     limits = LagLimits.from_settings(status.max_lag, serve_stale=status.serve_stale)
     candidates = list_candidates(Requirements(limits=limits), (), peers, now=0.0)
     ranked = best_candidates(candidates, limits)
-    best = [nodes[candidate.name] for candidate in ranked if candidate.is_usable]
+    return [nodes[candidate.name] for candidate in ranked if candidate.is_usable]
+
+
+def _describe_best(
+    status: Status, best: Sequence[NodeStatus], advertised: Sequence[NodeStatus]
+) -> Impact:
     if not best:
         failing = [
             database
@@ -69,7 +90,6 @@ def search_impact(status: Status) -> Impact:
 
     # Searchers choose by gossip alone. They neither avoid these nodes nor get the fallback.
     replicas = status.nodes_of(NodeKind.REPLICA)
-    advertised = [node for node in replicas if node.is_ready_in_gossip]
     if unreachable := _in_condition(advertised, NodeCondition.UNREACHABLE):
         count = _count(unreachable, "replica")
         reason = f"gossip directs searchers to {count} that this node cannot reach over gRPC"
@@ -92,13 +112,17 @@ def _describe_replicas(status: Status, best: Sequence[NodeStatus]) -> Impact:
     """Describe searches that go to these replica nodes."""
     if ready := _in_condition(best, NodeCondition.READY):
         return _describe_replica_use(status, f"by {_count(ready, 'replica')}")
+    return _describe_replica_use(status, _describe_data(best))
 
-    newest = min(best, key=lambda node: math.inf if node.lag is None else node.lag)
+
+def _describe_data(nodes: Sequence[NodeStatus]) -> str:
+    """Describe the newest data of replica nodes that are stale or have only their cache."""
+    newest = min(nodes, key=lambda node: math.inf if node.lag is None else node.lag)
     is_waiting = ProblemCode.CACHE_WAITING in newest.codes
     is_cached = is_waiting or newest.condition is NodeCondition.CACHE_ONLY
     data = "the cache" if is_cached else "stale data"
     age = "age unknown" if newest.lag is None else f"{format_lag(newest)} old"
-    return _describe_replica_use(status, f"from {data} ({age})")
+    return f"from {data} ({age})"
 
 
 def _describe_replica_use(status: Status, source: str) -> Impact:

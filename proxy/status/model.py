@@ -68,6 +68,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
         is_quickwit: Whether it is known to be one of Quickwit's nodes, which report no problems.
         is_ready_in_gossip: Whether Quickwit's nodes use it, even if they cannot connect to it.
         has_database: Whether its database probe succeeds or it is only busy, as far as is known.
+        serves_own_data: Whether it reports that it serves searches without forwarding them.
         request_rate: All requests that the node receives. Approximate for other nodes.
         last_search: When a searcher last used a replica node through it, rounded down to the
             minute, or 0 if none has since the node started.
@@ -88,6 +89,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     is_quickwit: bool = False
     is_ready_in_gossip: bool = False
     has_database: bool = True
+    serves_own_data: bool = False
     request_rate: float | None = None
     last_search: float | None = None
     forwarded_rate: float | None = None

@@ -106,6 +106,7 @@ def describe_member(member: MemberView, now: float) -> NodeStatus:
         is_quickwit=member.is_quickwit,
         is_ready_in_gossip=member.is_ready,
         has_database=not report.is_probe_failing,
+        serves_own_data=report.serves_own_data,
         request_rate=report.request_rate,
         last_search=report.last_search,
         lag=lag,
