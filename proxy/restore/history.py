@@ -67,11 +67,8 @@ def compare_histories(file: BackupFile, newer_file: BackupFile) -> History:
     are_restores_known = all(
         BackupTable.KV not in header.backup.unreadable_tables for header in (first, newer)
     )
-    # The last sync alone can be too late, because a cache may keep syncing from the old server
-    # after Quickwit has moved to the damaged one.
-    last_change = min(first.backup.complete_until, first.latest_change.replace(tzinfo=UTC))
     return History(
-        last_change=to_postgres_time(last_change),
+        last_change=last_change(file),
         last_split_id=file.last_split_id(),
         may_be_reversed=_has_seen_another_restore(newer_file, file) or not do_clocks_agree,
         is_rollback=(
@@ -81,6 +78,14 @@ def compare_histories(file: BackupFile, newer_file: BackupFile) -> History:
             and _may_be_rolled_back(first.lineage, newer.lineage)
         ),
     )
+
+
+def last_change(file: BackupFile) -> int:
+    """Return the time of the last change that a file saw, in PostgreSQL's binary format."""
+    # The last sync alone can be too late, because a cache may keep syncing from the old server
+    # after Quickwit has moved to the damaged one.
+    latest_change = file.header.latest_change.replace(tzinfo=UTC)
+    return to_postgres_time(min(file.header.backup.complete_until, latest_change))
 
 
 def was_restored_in_place_of(newer_file: BackupFile, file: BackupFile) -> bool:

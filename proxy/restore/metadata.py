@@ -98,7 +98,7 @@ def with_longer_retention(text: str, other_text: str) -> str:
     if retention is None or retention == other_retention:
         return text
     # A period that is not understood may be shorter.
-    if _seconds(other_retention) <= _seconds(retention) < math.inf:
+    if retention_seconds(other_retention) <= retention_seconds(retention) < math.inf:
         return text
     index = _edit(text)
     index.config["retention"] = _edit(other_text).config.get("retention", documents.raw(None))
@@ -150,13 +150,13 @@ def with_external_sources_disabled(text: str) -> str:
     return index.to_json()
 
 
-def _edit(text: str) -> LockedIndex:
-    return LockedIndex("", text, parse(text).create_timestamp)
-
-
-def _seconds(retention: Retention | None) -> float:
+def retention_seconds(retention: Retention | None) -> float:
     """Return a retention period, which is infinite if it is absent or not understood."""
     try:
         return math.inf if retention is None else parse_duration(retention.period, is_limited=False)
     except ValueError:
         return math.inf
+
+
+def _edit(text: str) -> LockedIndex:
+    return LockedIndex("", text, parse(text).create_timestamp)

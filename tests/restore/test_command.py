@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import Run
+from tests.restore.conftest import Scenario
 from tests.support.backups import BACKUP
 from tests.support.optional import present
 from tests.support.postgres import ScratchDatabase, select_only_user
@@ -96,3 +98,18 @@ async def test_dry_run_checks_who_creates_the_schema(
         status, out, _ = await run("restore", BACKUP)
         await fresh_database.execute(f"REASSIGN OWNED BY {login.user} TO CURRENT_USER")
     assert (status, warning in out) == (0, False)
+
+
+async def test_ignored_uri_parameters_are_reported(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    warning = "warning: query parameter `sslmod` is ignored"
+    await scenario.save()
+    for variable in ("QW_METASTORE_URI", "QW_METASTORE_READ_REPLICA_URI"):
+        uri = os.environ[variable]
+        monkeypatch.setenv(variable, f"{uri}{'&' if '?' in uri else '?'}sslmod=require")
+    status, _, err = await scenario.run("cache", "save", str(scenario.newer_path))
+    assert (status, warning in err) == (0, True)
+    assert warning in (await scenario.restore()).out
+    await scenario.target.create_index()
+    assert warning in (await scenario.restore(status=1)).err

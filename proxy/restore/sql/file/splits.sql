@@ -10,4 +10,3 @@ SELECT
 FROM splits
 LEFT JOIN documents USING (document_id)
 WHERE index_uid = ?
-ORDER BY split_id
