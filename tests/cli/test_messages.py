@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.cli.messages import message_from_json, message_to_json
+from proxy.cli.call.messages import message_from_json, message_to_json
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 from google.protobuf.message import Message
 
-from proxy.cli.output import ResponsePrinter
+from proxy.cli.call.output import ResponsePrinter
 from proxy.errors import JsonDeserializeError
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.support.documents import ULID_TEXT, compact

@@ -8,8 +8,8 @@ import time
 import pytest
 
 from proxy.__main__ import main
+from proxy.cli.call.request import SplitOptions, build_request
 from proxy.cli.parameters import parse_time
-from proxy.cli.request import SplitOptions, build_request
 from proxy.rpcs import RPCS
 
 # 2026-10-07 in UTC.

@@ -1,4 +1,4 @@
-"""The `call` command: send one request, and print the response."""
+"""Sends the request of the `call` command to a node, and prints the response."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ import msgspec
 from google.protobuf.message import Message
 
 from proxy.addresses import Target, join_address
+from proxy.cli.call.output import ResponsePrinter
+from proxy.cli.call.request import with_index_uids
 from proxy.cli.errors import describe_origin
 from proxy.cli.node_client import NodeClient, find_grpc_address
-from proxy.cli.output import ResponsePrinter
-from proxy.cli.request import with_index_uids
 from proxy.client import ClientOptions, Index, MetastoreClient, ResponseInfo
 from proxy.config import NodeConfig, config_path, load_config
 from proxy.proto.quickwit import metastore_pb2 as pb

@@ -11,7 +11,12 @@ import click
 import msgspec
 from google.protobuf.message import Message
 
-from proxy.cli.messages import JsonObject, message_from_json, message_to_json, reject_repeated_keys
+from proxy.cli.call.messages import (
+    JsonObject,
+    message_from_json,
+    message_to_json,
+    reject_repeated_keys,
+)
 from proxy.client.arguments import index_key, index_patterns, split_query
 from proxy.errors import InvalidArgument
 from proxy.ids import index_id_of

@@ -10,8 +10,8 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from google.protobuf.message import Message
 
-from proxy.cli.messages import message_to_json
-from proxy.cli.table import Column, Table
+from proxy.cli.call.messages import message_to_json
+from proxy.cli.call.table import Column, Table
 from proxy.cli.terminal import json_lines, print_lines
 from proxy.client.models import Interval
 from proxy.errors import JsonDeserializeError

@@ -1,0 +1,1 @@
+"""The `call` command: building a request, sending it, and printing the response."""
