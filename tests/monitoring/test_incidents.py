@@ -229,3 +229,30 @@ async def test_stopped_heartbeat_pages_once_until_replication_stops(tmp_path: Pa
                 'ALERTS{alertname="MetastoreProxyCacheStale", alertstate="firing"}'
             )
             traffic.cancel()
+
+
+async def test_restarting_or_removing_the_heartbeat_does_not_page(tmp_path: Path) -> None:
+    alert = 'ALERTS{alertname="MetastoreProxyHeartbeatStopped"}'
+    async with (
+        dedicated_cluster() as main,
+        cluster_with_postgres(main.pair, scratch_directory()) as search,
+    ):
+        writer = main.add_metastore()
+        await main.start()
+        uri = main.pair.standby_uri(DATABASE)
+        proxy = {"search_only": True, "gossip": False}
+        node = search.add("search-1", Role.READ_REPLICA, uri, proxy=proxy)
+        await search.start()
+        # The writer needs real time to start.
+        async with PrometheusServer(tmp_path, [node], speedup=10) as prometheus:
+            await writer.terminate()
+            await prometheus.wait_for(alert)
+            await main.start()
+            await prometheus.wait_for(f"absent({alert})")
+
+            await writer.terminate()
+            await prometheus.wait_for(alert)
+            delete = "DELETE FROM kv WHERE key = 'metastore-proxy/heartbeat'"
+            await main.pair.primary.execute(delete, database=DATABASE)
+            await prometheus.let_pass(minutes=6)
+            await prometheus.wait_for_alerts()
