@@ -30,7 +30,9 @@ async def test_every_node_says_whether_searches_move_to_the_primary(
 ) -> None:
     database = migrated_database
     async with AsyncExitStack() as stack:
-        config = local_config("primary", Role.METASTORE, database, heartbeat_interval=0.1)
+        config = local_config(
+            "primary", Role.METASTORE, database, heartbeat_interval=0.1, max_lag=1.0
+        )
         primary = await stack.enter_async_context(running(config))
         config = local_config("router", Role.ROUTER, None, primary, max_lag=1.0)
         nodes = [primary, await stack.enter_async_context(running(config))]
