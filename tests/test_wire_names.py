@@ -28,7 +28,7 @@ from proxy.server import health
         (view, "metastore_proxy.", "role version rest_advertise_addr lag_at_most"),
         (view, "metastore_proxy.", "searcher_fallback serving"),
         (reports, "metastore_proxy.", "problems request_rate probe_failing lag_estimate"),
-        (reports, "metastore_proxy.", "cache_only cache_timestamp last_search"),
+        (reports, "metastore_proxy.", "cache_only own_data cache_timestamp last_search"),
     ],
 )
 def test_headers_health_services_and_gossip_keys(

@@ -276,7 +276,8 @@ class ProxySettings(Struct, frozen=True):
             metadata.
         databases: The databases that a search-only node searches together, by name.
         max_lag: Data that is older than this is stale, and reads move to fresher data if there is
-            any. `none` removes the limit.
+            any. `none` removes the limit. If the primary database cannot take the searches, prefer
+            stale results by raising this on all nodes, for example to `10min`.
         serve_stale: Serve data older than `proxy.max_lag` when nothing fresher is available. If
             false, such reads fail.
         fallback_concurrency: Maximum number of concurrent reads that this node sends to primary
