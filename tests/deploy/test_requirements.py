@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 ROOT = Path(__file__).parents[2]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -58,6 +60,15 @@ def test_click_is_limited_to_versions_with_its_old_parser() -> None:
     assert "8.99" in click.specifier
     assert not click.specifier.contains("9.0.0rc1", prereleases=True)
     assert "9.0.0" not in click.specifier
+
+
+def test_limit_for_intel_macs_does_not_hold_back_the_image() -> None:
+    text = (ROOT / "config/requirements/image.txt").read_text()
+    pins = map(Requirement, re.findall(r"^cryptography==[^\\]+", text, re.MULTILINE))
+    linux = {"sys_platform": "linux", "platform_machine": "x86_64"}
+    (pin,) = (pin for pin in pins if pin.marker is None or pin.marker.evaluate(linux))
+    (specifier,) = pin.specifier
+    assert Version(specifier.version).major >= 49
 
 
 @pytest.mark.parametrize("lock_file", REQUIREMENTS_BY_LOCK_FILE)
