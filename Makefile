@@ -157,7 +157,7 @@ $(BIN)/pip:
 	@$(PIP_INSTALL) --quiet --no-compile 'pip>=26'
 
 $(BIN)/uv: | $(BIN)/pip
-	@$(PIP_INSTALL) --quiet uv==0.13.15
+	@$(PIP_INSTALL) --quiet uv==0.14.0
 
 # Collecting the tests compiles only the modules that are used, and spares each test process from
 # doing so. Any errors are reported when the tests run.
