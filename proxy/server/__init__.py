@@ -1,1 +1,1 @@
-"""The node's gRPC services, and the handlers that serve requests from each source."""
+"""The node's gRPC services, with their request limits, access control and forwarding."""

@@ -18,7 +18,6 @@ class ByteBudget:
     grpcio cannot discard a message that the caller does not read, so a connection may never return
     its bytes. To keep it from starving the others, half of the budget is set aside for connections
     that hold nothing, and a connection's share of the other half shrinks as that half fills up.
-    About 200 connections that stop reading still use up the budget for responses.
 
     Attributes:
         capacity: The size of the budget in bytes.
