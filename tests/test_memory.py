@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import sys
 import weakref
 from collections.abc import Iterator
 
+import psutil
 import pytest
 
 from proxy import memory
@@ -41,3 +43,9 @@ async def test_idle_process_collects(monkeypatch: pytest.MonkeyPatch) -> None:
     task = asyncio.create_task(memory.release_memory_periodically())
     await until(lambda: garbage() is None)
     assert task.cancel()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_memory_is_measured_without_mapped_files() -> None:
+    usage = psutil.Process().memory_info()
+    assert memory.resident_bytes() == pytest.approx(usage.rss - usage.shared, abs=4 * 1024**2)

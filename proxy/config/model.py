@@ -266,6 +266,9 @@ class ProxySettings(Struct, frozen=True):
         stalled_stream_timeout: Close a response stream if the client stops reading for this long.
             `none` disables the timeout.
         slow_query_threshold: Log requests that take longer than this. `none` disables the log.
+        memory_limit: Memory that the node may use. Well before it reaches this limit, the node
+            starts to reject concurrent large requests. The Helm chart sets it to the container's
+            limit. `none` disables it.
         forward: Let a replica node forward reads that it cannot serve to other nodes.
         searcher_fallback: Let a primary node or router serve searchers while no replica node is
             ready.
@@ -298,6 +301,7 @@ class ProxySettings(Struct, frozen=True):
     shutdown_delay: Duration = 0.2
     stalled_stream_timeout: OptionalDuration = 30.0
     slow_query_threshold: OptionalDuration = 1.0
+    memory_limit: SizeLimit | None = 1024**3
     forward: bool = True
     searcher_fallback: bool = True
     cache: CacheSettings = CacheSettings()

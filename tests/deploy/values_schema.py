@@ -101,6 +101,8 @@ OPTIONAL_DURATION: Final = _string(f"{DURATION}|0|none") | {
     "minimum": 0,
     "maximum": 0,
 }
+SIZE: Final = r"[1-9][0-9]{0,5}(\.[0-9]+)? ?[MG]i?B?"
+SIZE_IN_BYTES: Final = {"type": ["string", "integer"], "minimum": 1_000_000, "maximum": 2**40}
 HOST: Final = r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,250}[A-Za-z0-9_.])?"
 IPV6: Final = r"[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*"
 PORT: Final = "[1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5]"
@@ -117,11 +119,7 @@ SETTING_TYPES: Final = [
     (values.OptionalDuration, OPTIONAL_DURATION),
     (values.PoolDuration, OPTIONAL_DURATION),
     (values.Milliseconds, {"type": "integer", "minimum": 1, "maximum": 86_400_000}),
-    (
-        values.MessageSize,
-        _string(r"[1-9][0-9]{0,5}(\.[0-9]+)? ?[MG]i?B?")
-        | {"type": ["string", "integer"], "minimum": 1_000_000, "maximum": 2**40},
-    ),
+    (values.MessageSize, _string(SIZE) | SIZE_IN_BYTES),
     (values.Targets, _list_of(_string(rf"(dns:///)?({HOST}|\[{IPV6}\]):({PORT})"))),
     (model.Labels, _list_of(_string("[A-Za-z][A-Za-z0-9_.-]*=[!-#%-~][ -#%-~]*"))),
     (
@@ -139,6 +137,7 @@ SETTING_KEYS: Final = {
     "proxy.log_format": _string("console|json"),
     "proxy.log_level": _string(f"{LOG_DIRECTIVE}(, ?{LOG_DIRECTIVE})*"),
     "proxy.max_lag": _string(f"{DURATION}|none") | POSITIVE,
+    "proxy.memory_limit": _string(f"{SIZE}|none") | SIZE_IN_BYTES,
     "proxy.router.advertise_as": _string(SERVICE)
     | {"type": ["string", "array"], "items": _string("metastore|metastore_read_replica")},
     "tracing.protocol": _string("grpc|http/protobuf"),

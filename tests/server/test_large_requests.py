@@ -24,12 +24,12 @@ import pytest
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from proxy.errors import TooManyRequests
+from proxy.errors import Unavailable
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.rpcs import RPCS
 from proxy.server import request_limits as limits
-from proxy.server.large_requests import LargeRequestAdmission
+from tests.server.support import large_request_admission
 from tests.support.cluster import scaled
 from tests.support.documents import compact, terms_filter
 from tests.support.metastore import CHANNEL_OPTIONS, CallError, MetastoreDriver, empty_tables
@@ -259,7 +259,7 @@ async def test_concurrent_compression_bombs(node: NodeProcess, metastore: Metast
     failures = [result for result in results if isinstance(result, grpc.aio.AioRpcError)]
     assert failures == results
     # Requests are checked one at a time, so on a slow machine the last ones time out in the queue.
-    checked = [error for error in failures if error.code() != grpc.StatusCode.RESOURCE_EXHAUSTED]
+    checked = [error for error in failures if error.code() != grpc.StatusCode.UNAVAILABLE]
     assert checked
     assert all("`subrequests` exceeds the limit" in present(error.details()) for error in checked)
 
@@ -280,7 +280,7 @@ async def test_compressed_requests(
 
 
 async def test_heavy_requests_take_turns_without_blocking_light_ones() -> None:
-    admission = LargeRequestAdmission(20 * MIB)
+    admission = large_request_admission()
     rpc = RPCS["GetIndexTemplate"]
 
     def request_of(size: int) -> bytes:
@@ -288,15 +288,15 @@ async def test_heavy_requests_take_turns_without_blocking_light_ones() -> None:
 
     async def serve(payload: bytes) -> None:
         request, weight = await admission.check(rpc, payload)
-        async with admission.reserve(weight, len(request)):
+        async with admission.reserve(rpc, weight, len(request)):
             pass
 
     heavy = request_of(19 * MIB)
-    async with admission.reserve(len(heavy), len(heavy)):
+    async with admission.reserve(rpc, len(heavy), len(heavy)):
         queued = [asyncio.create_task(serve(heavy)) for _ in range(3)]
         await until(admission.has_waiters)
         await serve(request_of(MIB))
-        with pytest.raises(TooManyRequests):
+        with pytest.raises(Unavailable, match="memory limit of 64 MiB"):
             await serve(heavy)
         assert not any(task.done() for task in queued)
     await asyncio.gather(*queued)

@@ -25,6 +25,7 @@ from proxy.upstream.database_handler import DatabaseHandler
 from tests.server.support import (
     bare_server,
     create_splits,
+    large_request_admission,
     read_listing,
     start_search,
     unbuffered_channel,
@@ -134,14 +135,14 @@ async def test_request_that_waits_for_the_budget(
 ) -> None:
     if ending == "timeout":
         monkeypatch.setattr(large_requests, "_QUEUE_TIMEOUT_SECONDS", 0.01)
-    admission = large_requests.LargeRequestAdmission(20 * MIB)
+    admission = large_request_admission()
 
     async def wait() -> None:
-        with suppress(errors.TooManyRequests, asyncio.CancelledError):
-            async with admission.reserve(20 * MIB, MIB):
+        with suppress(errors.Unavailable, asyncio.CancelledError):
+            async with admission.reserve(RPCS["ListSplits"], 20 * MIB, MIB):
                 pytest.fail("the request was admitted")
 
-    async with admission.reserve(20 * MIB, MIB):
+    async with admission.reserve(RPCS["ListSplits"], 20 * MIB, MIB):
         waiter = asyncio.create_task(wait())
         await asyncio.sleep(0)
         assert admission.has_waiters()
@@ -175,7 +176,7 @@ async def test_canceled_check_keeps_its_budget_until_its_thread_ends(
         raise errors.InvalidArgument("injected")
 
     monkeypatch.setattr(large_requests, "check_structure", check_structure)
-    admission = large_requests.LargeRequestAdmission(20 * MIB)
+    admission = large_request_admission()
     check = asyncio.create_task(admission.check(RPCS["ListSplits"], bytes(MIB)))
     await until(has_started.is_set)
     # A shutdown can cancel a call that its caller has already canceled.

@@ -1,0 +1,158 @@
+"""Receives requests, and only a few at a time while the node is short of memory.
+
+gRPC reveals the size of a request only once all of it is in memory, and a read cannot be paused.
+Until its read starts, however, a call can send no more than its stream window. A small request
+therefore arrives while it waits for its turn, and its read then completes immediately.
+
+A read that takes long may be large, or come over a slow link, or have stalled. These look alike,
+so such a read is rejected only if the node is short of memory and other calls are waiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from dataclasses import dataclass
+from typing import Final, NoReturn
+
+from proxy import errors
+from proxy.routing import consistency
+from proxy.rpcs import Rpc
+from proxy.server.memory_limit import MemoryLimit
+from proxy.server.responses import Context, abort, send
+
+# While the node is short of memory. A Quickwit node makes this many calls at a time.
+_MAX_READS: Final = 6
+# The oldest reads are never rejected, so that some large requests arrive even over a slow link.
+_PROTECTED_READS: Final = 2
+# Each waiting call holds up to a stream window. Beyond this many, reads lose their turn early.
+_MAX_WAITING_CALLS: Final = 1024
+
+# Time is counted in the ticks of a timer, so that a blocked event loop makes no read look slow.
+_TICK_SECONDS: Final = 0.02
+# A read is overdue once this many ticks have passed since its call arrived, and since it started.
+_CALL_TICKS: Final = 50
+_READ_TICKS: Final = 5
+
+
+@dataclass(eq=False, slots=True)
+class _Read:
+    """A call whose request has yet to be received.
+
+    Attributes:
+        due_tick: When the read becomes overdue.
+        rejection: Sends the status of a rejected call.
+    """
+
+    rpc: Rpc
+    context: Context
+    due_tick: int
+    rejection: asyncio.Task[None] | None = None
+
+
+class RequestReader:
+    """Reads the requests of calls whose handlers are registered as taking a stream."""
+
+    def __init__(self, memory_limit: MemoryLimit) -> None:
+        self._memory_limit = memory_limit
+        # Both are ordered oldest first. The event of a waiting call gives it its turn.
+        self._started: dict[_Read, None] = {}
+        self._waiting: dict[_Read, asyncio.Event] = {}
+        self._tick = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def read(self, rpc: Rpc, context: Context) -> bytes:
+        """Return a call's request.
+
+        Raises:
+            AbortError: The call has failed, and its status has been sent.
+            CancelledError: The caller has disconnected or canceled.
+        """
+        read = _Read(rpc, context, self._tick + _CALL_TICKS)
+        try:
+            if self._has_free_turn():
+                self._started[read] = None
+            else:
+                await self._wait_for_turn(read)
+            payload = await context.read()
+            # A write must not report success for a message that it has ignored. A read RPC serves
+            # its first message, as in Quickwit, because looking for another would slow it down.
+            has_extra_message = not rpc.is_read and isinstance(await context.read(), bytes)
+        finally:
+            self._finish(read)
+            # A rejected call must not start, even if its request has arrived in the meantime.
+            if read.rejection is not None:
+                await read.rejection
+        if has_extra_message or not isinstance(payload, bytes):
+            await _fail(read, errors.InvalidArgument(f"{rpc.name} takes exactly one message"))
+        return payload
+
+    async def _wait_for_turn(self, read: _Read) -> None:
+        self._schedule_tick()
+        if not self._waiting and not self._memory_limit.is_near():
+            self._start(read)
+            return
+        turn = asyncio.Event()
+        self._waiting[read] = turn
+        if len(self._waiting) > _MAX_WAITING_CALLS:
+            if self._memory_limit.is_near():
+                self._reject(list(self._started)[_PROTECTED_READS])
+            self._start_next()
+        await turn.wait()
+
+    def _finish(self, read: _Read) -> None:
+        self._waiting.pop(read, None)
+        if read in self._started:
+            del self._started[read]
+            if self._waiting and (self._has_free_turn() or not self._memory_limit.is_near()):
+                self._start_next()
+
+    def _has_free_turn(self) -> bool:
+        return len(self._started) < _MAX_READS
+
+    def _start_next(self) -> None:
+        read = next(iter(self._waiting))
+        self._start(read)
+        self._waiting.pop(read).set()
+
+    def _start(self, read: _Read) -> None:
+        due_tick = self._tick + _READ_TICKS
+        # A read that starts beyond the limit must end as soon as memory becomes short.
+        read.due_tick = max(read.due_tick, due_tick) if self._has_free_turn() else due_tick
+        self._started[read] = None
+
+    def _reject(self, read: _Read) -> None:
+        del self._started[read]
+        error = self._memory_limit.reject(read.rpc)
+        # The status ends the read. Canceling it would leak a request that has just arrived.
+        read.rejection = asyncio.create_task(_fail(read, error))
+
+    def _schedule_tick(self) -> None:
+        if self._timer is None:
+            # The default context would keep the current call in memory.
+            self._timer = asyncio.get_running_loop().call_later(
+                _TICK_SECONDS, self._on_tick, context=contextvars.Context()
+            )
+
+    def _on_tick(self) -> None:
+        self._timer = None
+        self._tick += 1
+        if not self._waiting and len(self._started) <= _MAX_READS:
+            return
+        self._schedule_tick()
+        if self._memory_limit.is_near():
+            for read in list(self._started)[_PROTECTED_READS:]:
+                if read.due_tick <= self._tick:
+                    self._reject(read)
+            while self._waiting and self._has_free_turn():
+                self._start_next()
+        elif self._waiting:
+            # Starting all reads at once would undo the recovery before the next check.
+            self._start_next()
+
+
+async def _fail(read: _Read, error: errors.MetastoreError) -> NoReturn:
+    metadata = [] if read.rpc.is_read else [(consistency.NOT_STARTED, "true")]
+    await send(abort(read.context, error, metadata))
+    # `abort` always raises.
+    raise asyncio.CancelledError
