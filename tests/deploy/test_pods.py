@@ -78,6 +78,8 @@ class FakeKubelet:
         if reference := entry["valueFrom"].get("secretKeyRef"):
             assert reference["name"] == "metastore-proxy"
             return self.secret[reference["key"]]
+        if "resourceFieldRef" in entry["valueFrom"]:
+            return str(1024**3)
         fields = {
             "metadata.name": pod_name,
             "status.podIP": self.host.next_address(),

@@ -32,6 +32,8 @@ def local_config(
     """Return the configuration of a node that joins the cluster of `seeds`."""
     primary = None if database is None else parse_postgres_uri(database.primary_uri)
     standby = None if database is None else parse_postgres_uri(database.standby_uri)
+    # The node would measure the memory of pytest.
+    proxy.setdefault("memory_limit", None)
     return NodeConfig(
         role,
         node_id=node_id,

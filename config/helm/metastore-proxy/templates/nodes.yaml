@@ -172,6 +172,9 @@ spec:
 # Kubernetes sets this pod label since 1.35. On older versions, the value is empty.
 - name: QW_AVAILABILITY_ZONE
   valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+# For `proxy.memory_limit`. Without a limit, this is the allocatable memory of the Kubernetes node.
+- name: CONTAINER_MEMORY_LIMIT
+  valueFrom: {resourceFieldRef: {resource: limits.memory, divisor: "1"}}
 - name: QW_PROXY_DRAIN_TIMEOUT
   value: {{ sub .root.Values.terminationGracePeriodSeconds 5 }}s
 {{- if eq .service "metastore" }}
