@@ -1,4 +1,4 @@
-"""Saving a cache as a backup, and restoring it into a database. See `docs/recovery.md`."""
+"""Exporting a cache as a backup, and restoring it into a database. See `docs/recovery.md`."""
 
 
 class BackupError(Exception):

@@ -80,8 +80,7 @@ async def test_search_without_databases(stack: Stack) -> None:
 
 def recovery_script(*texts: str, has_newer_file: bool) -> str:
     """Join the guide's blocks for steps 1 to 5, which must run in one shell."""
-    plan = "\nrestore replica-1.sqlite --newer newer.sqlite\n"
-    texts = ("compose stop --timeout", "mktemp", *texts, plan, "--yes", "--wait --no-deps")
+    texts = ("compose stop --timeout", "mktemp", *texts, "--yes", "--wait --no-deps")
     page = ROOT / "docs" / "recovery-containers.md"
     steps = [f"\n{block.text}" for block in blocks(page) if block.needs == "Docker"]
     script = ""
@@ -106,7 +105,7 @@ async def test_recovery(stack: Stack, lost: str) -> None:
         stack.ingest(during)
         await wait_for_messages(stack, during)
         await wait_until_backed_up(stack)
-        stack.run(recovery_script("--live", '"$caches.dump"', has_newer_file=True))
+        stack.run(recovery_script("--live", '"$exports.dump"', has_newer_file=True))
     else:
         stack.run(f"docker compose kill {lost}; docker compose rm --stop --force {lost}")
         for service in lost.split():

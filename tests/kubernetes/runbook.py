@@ -19,7 +19,7 @@ PAGE = ROOT / "docs" / "recovery-containers.md"
 
 @dataclass(frozen=True)
 class Runbook:
-    """An operator's shell, whose working directory receives the saved caches."""
+    """An operator's shell, whose working directory receives the exports."""
 
     namespace: Namespace
     directory: Path
@@ -34,7 +34,7 @@ class Runbook:
         """Begin step 2, and return the files. The newest is also available as `backup.sqlite`."""
         # The pods are listed in alphabetical order.
         times = re.findall(r"^Saved .* \((.+) UTC\)", self._run(_block("mktemp")), re.MULTILINE)
-        files = sorted(self.directory.glob("caches-*/*.sqlite"))
+        files = sorted(self.directory.glob("exports-*/*.sqlite"))
         _, newest = max(zip(times, files, strict=True))
         (self.directory / "backup.sqlite").symlink_to(newest)
         return files
@@ -54,8 +54,7 @@ class Runbook:
             ":5432/quickwit", f":5432/quickwit{VERIFY_FULL}"
         )
         assert VERIFY_FULL in script
-        assert "Nothing was changed" in self._run(script)
-        output = self._run(script.replace("\nEOF", " --yes\nEOF"))
+        output = self._run(script)
         assert re.search(r"Restored (\d+) of \1 indexes", output), output
 
     def start_writers(self) -> None:

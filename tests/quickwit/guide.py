@@ -33,7 +33,6 @@ FLUSH_AFTER_SECONDS: Final = 10
 RESTART_AFTER_SECONDS: Final = 60
 DOCUMENTED_URI: Final = "'postgresql://quickwit@primary:5432/quickwit'"
 DOCUMENTED_PASSWORD: Final = "'secret'"
-DOCUMENTED_REPLICA_URI: Final = "'postgresql://quickwit@replica:5432,primary:5432/quickwit'"
 # Imitates `aws s3 ls` for `file://` URIs.
 LOCAL_AWS: Final = 'ls -l "${3#file://}" 2> /dev/null || exit 1'
 CLEANUP_SCRIPT: Final = "config/recovery/remove-missing-splits.sh"
@@ -100,7 +99,6 @@ class Operator:
         uri = self._pair.primary_uri(DATABASE)
         for placeholder, value in (
             (DOCUMENTED_URI, without_password(uri)),
-            (DOCUMENTED_REPLICA_URI, without_password(self._pair.standby_uri(DATABASE))),
             (DOCUMENTED_PASSWORD, self._pair.password),
         ):
             script = script.replace(placeholder, shlex.quote(value))
@@ -140,14 +138,16 @@ class Operator:
     # Step 2
 
     async def save_cache(self) -> None:
-        """Save the first replica node's cache as `backup.sqlite`, and check the file."""
-        await self._save("cache save backup.sqlite")
+        """Export the first replica node's cache as `backup.sqlite`, and check the file."""
+        # The tests look for the files in the cluster's directory.
+        _, export = guide_script("mktemp").splitlines()
+        await self._export(f'{export}\nmv "$(hostname).sqlite" backup.sqlite')
         await self._check_files()
 
     async def save_newer_cache(self, *options: str) -> None:
-        """Save the first replica node's live cache as `newer.sqlite`, and check both files."""
+        """Export the first replica node's live cache as `newer.sqlite`, and check both files."""
         await self._cluster.wait_caught_up()
-        await self._save("cache save newer.sqlite")
+        await self._export(guide_script("> newer.sqlite"))
         await self._check_files(*options)
 
     # Step 3
@@ -201,17 +201,12 @@ class Operator:
     # Step 4
 
     async def restore(self, *options: str) -> str:
-        """Plan and run the restore, with the second file if there is one. Return the output."""
-        output = ""
+        """Run the restore, with the second file if there is one. Return the output."""
         if self.max_duplicates:
             options = (*options, "--allow-duplicates")
-        for text, expected in (
-            ("\nmetastore-proxy restore", "Nothing was changed"),
-            ("newer.sqlite --yes", "Restored"),
-        ):
-            script = " ".join([self._restore_script(text).rstrip(), *options])
-            output = await self.run(script)
-            assert expected in output
+        script = self._restore_script("newer.sqlite --yes").rstrip()
+        output = await self.run(" ".join([script, *options]))
+        assert "Restored" in output
         return output
 
     async def rewind_consumer_group(self, kafka: Kafka, index_id: str) -> None:
@@ -300,11 +295,12 @@ class Operator:
             return script
         return script.replace(" --newer newer.sqlite", "")
 
-    async def _save(self, text: str) -> None:
+    async def _export(self, script: str) -> None:
+        """Run a command as the guide says to without the systemd unit."""
         node = self._replicas()[0]
-        script = guide_script(text)
-        script = script.replace("config/metastore_read_replica.yaml", f"{node.node_id}.json")
-        await self.run(script, QW_DATA_DIR=str(node.data_dir))
+        await self.run(
+            script.replace("metastore-proxy-as replica", "metastore-proxy"), **node.variables
+        )
 
     def _replicas(self) -> list[NodeProcess]:
         return self._cluster.nodes_with_role(Role.READ_REPLICA)

@@ -275,7 +275,7 @@ async def _kill_databases(cluster: DemoCluster, pair: PostgresPair, load: ReadLo
 
 
 async def _destroy_and_restore(cluster: DemoCluster, pair: PostgresPair) -> None:
-    """Save a cache, and restore it into a new server that the nodes do not use yet."""
+    """Export a cache, and restore it into a new server that the nodes do not use yet."""
     for server in pair.servers:
         await asyncio.to_thread(shutil.rmtree, server.data)
     await _run_command(
