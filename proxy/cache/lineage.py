@@ -10,11 +10,10 @@ the primary's next commit, so the cache waits only while it is connected to that
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from typing import Final
-
-from proxy.cache.records import SplitKey
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,7 +90,8 @@ class Comparison:
 
     Attributes:
         missing_indexes: The UIDs of the cached indexes that it lacks.
-        missing_splits: Those of the newest cached splits that it lacks, or has never published.
+        missing_splits: How many of the newest cached splits it lacks or has never published, by
+            index UID. Indexes without such splits are omitted.
         has_newer_write: Whether it has a new index, or a change to a split, that is newer than the
             cache.
         is_being_restored: Whether `splits` has no primary key, which a restore creates only after
@@ -100,7 +100,7 @@ class Comparison:
     """
 
     missing_indexes: frozenset[str] = frozenset()
-    missing_splits: frozenset[SplitKey] = frozenset()
+    missing_splits: Mapping[str, int] = field(default_factory=dict)
     has_newer_write: bool = False
     is_being_restored: bool = False
     is_cache_damaged: bool = False
@@ -170,7 +170,7 @@ def decide_by_contents(comparison: Comparison) -> Decision:
     elif comparison.missing_indexes:
         reason = f"the database lacks {len(comparison.missing_indexes):,} of the cached indexes"
     elif comparison.missing_splits:
-        index_count = len({split.index_uid for split in comparison.missing_splits})
+        index_count = len(comparison.missing_splits)
         reason = f"the database lacks the newest splits of {index_count:,} of the cached indexes"
     else:
         return Decision(Action.FOLLOW, "the database has every cached index and its newest splits")

@@ -15,7 +15,6 @@ from proxy.cache.lineage import (
     decide_by_contents,
     decide_by_lineage,
 )
-from proxy.cache.records import SplitKey
 
 POSITION = WalPosition(is_standby=True, timeline=2, lsn=1000, xmax=70, committed_until=50.0)
 CACHED = Lineage(system_id="1", storage_id="tables", incarnation="first", position=POSITION)
@@ -72,7 +71,7 @@ def test_only_switchovers_and_rewrites_are_not_restores() -> None:
         (Comparison(), Action.FOLLOW, Action.FOLLOW),
         (Comparison(missing_indexes=frozenset({"logs"})), Action.WAIT_FOR_CONTENTS, Action.SAVE),
         (
-            Comparison(missing_splits=frozenset({SplitKey("logs", "a")})),
+            Comparison(missing_splits={"logs": 1}),
             Action.WAIT_FOR_CONTENTS,
             Action.SAVE,
         ),

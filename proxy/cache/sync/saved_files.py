@@ -178,9 +178,9 @@ class SavedFiles:
 def _has_recovered_some(before: Comparison | None, after: Comparison) -> bool:
     if before is None:
         return True
-    return bool(
-        before.missing_indexes - after.missing_indexes
-        or before.missing_splits - after.missing_splits
+    return bool(before.missing_indexes - after.missing_indexes) or any(
+        after.missing_splits.get(index_uid, 0) < count
+        for index_uid, count in before.missing_splits.items()
     )
 
 

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from proxy.cache import Cache
 from proxy.cache.sync import inventory
+from proxy.cache.sync.source import SyncSource
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.roles import Role
 from proxy.telemetry import log_queue
@@ -111,6 +112,26 @@ async def test_only_a_split_that_the_database_has_published_counts_as_kept(
     )
     (line,) = await details(harness)
     assert "has lost 7 document(s) in 3 split(s)" in line
+
+
+async def test_splits_of_one_second_are_looked_up_in_pages(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They all count as the newest of their index, and one huge query would block the node."""
+    sizes = []
+    look_up = SyncSource.missing_splits
+
+    async def record(source: SyncSource, keys: list[Any]) -> object:
+        sizes.append(len(keys))
+        return await look_up(source, keys)
+
+    monkeypatch.setattr(SyncSource, "missing_splits", record)
+    monkeypatch.setattr(inventory, "PAGE_ROWS", 2)
+    await harness.publish(await harness.create_index(), *"abcde")
+    await lose(harness, "DELETE FROM splits WHERE split_id = 'a'")
+    (line,) = await details(harness)
+    assert "has lost 10 document(s) in 1 split(s)" in line
+    assert max(sizes) == 2
 
 
 async def test_ranges_cover_unusual_timestamps(harness: CacheHarness) -> None:
