@@ -353,7 +353,7 @@ def describe_absence(statuses: Sequence[MigrationStatus], location: SchemaLocati
             return None
         return (
             f"Quickwit's tables are missing from {location}, although `{MIGRATIONS_TABLE}` lists "
-            "their migrations: see docs/recovery.md, or use an empty database for a new cluster"
+            "their migrations: see docs/recovery.md, or use a new, empty database"
         )
     if location.has_tables and MigrationState.MISMATCH in states:
         return None
