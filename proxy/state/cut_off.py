@@ -31,7 +31,8 @@ class CutOffTimer:
 
     def update(self, node: NodeReport, now: float) -> bool:
         """Record a node's report at monotonic time `now`, and return whether it should yield."""
-        searches = _replacements(node) if node.fresh_peers and _is_cut_off(node, now) else {}
+        has_fresh_peer = bool(node.last_searches_of_fresh_peers)
+        searches = _replacements(node) if has_fresh_peer and _is_cut_off(node, now) else {}
         # The fresh node may be the unreachable one. A later search proves that it is not.
         # Only a change of its time counts, because that node's clock may differ from this one's.
         used_at = {name: time for name, time in self._used_at.items() if name in searches}
@@ -49,7 +50,7 @@ class CutOffTimer:
 
 
 def _replacements(node: NodeReport) -> dict[str, float]:
-    """Return the `fresh_peers` that a node would forward all of its searches to if it could.
+    """Return the last search of each fresh peer that a node would forward all searches to.
 
     With static discovery, gossip also shows nodes that it never calls or is compared with, such as
     one on an empty replacement of a lost database. A backend without a node ID could be any of the
@@ -62,7 +63,11 @@ def _replacements(node: NodeReport) -> dict[str, float]:
         if peer.role is BackendRole.REPLICA
         if not peer.databases or needed <= {database.name for database in peer.databases}
     }
-    return {name: time for name, time in node.fresh_peers.items() if node_ids & {name, ""}}
+    return {
+        name: time
+        for name, time in node.last_searches_of_fresh_peers.items()
+        if node_ids & {name, ""}
+    }
 
 
 def _is_cut_off(node: NodeReport, now: float) -> bool:

@@ -68,4 +68,4 @@ def test_only_a_ready_and_fresh_replica_node_counts(name, status, lag, is_fresh)
     node = ScriptedNode(Role.READ_REPLICA)
     keys = {view.LAG_AT_MOST: lag, reports.LAST_SEARCH: "1200"}
     node.set_members(member(name, status, keys=keys))
-    assert node.membership.fresh_peers(10.0) == ({name: 1200} if is_fresh else {})
+    assert node.membership.last_searches_of_fresh_peers(10.0) == ({name: 1200} if is_fresh else {})

@@ -38,7 +38,9 @@ def seconds_yielded(report_at, peers_at=lambda second: {"replica": gossiped(seco
     return [
         second
         for second in range(600)
-        if timer.update(changed(report_at(second), fresh_peers=peers_at(second)), NOW + second)
+        if timer.update(
+            changed(report_at(second), last_searches_of_fresh_peers=peers_at(second)), NOW + second
+        )
     ]
 
 

@@ -47,7 +47,7 @@ class ReadConnection(sqlite3.Connection):
     `sqlite3` limits only the number of cached statements, and each keeps its last parameters.
     Requests determine both, and only closing the connection frees them.
 
-    Workaround for Python 3.11.7: see `test_crafted_searches`.
+    Workaround for CPython (last checked with 3.11.7): see `test_crafted_searches`.
 
     Attributes:
         statement_cache_bytes: The estimate, which also counts statements that have been evicted.
