@@ -263,7 +263,7 @@ class Operator:
         )
         output = await self.run(in_clone + guide_script(f"{CLEANUP_SCRIPT} --yes"))
         for node in self._replicas():
-            verify = guide_script("cache verify").strip().replace("replica-1:7280", node.address)
+            verify = guide_script("cache verify").strip().replace("replica-host:7380", node.address)
             assert "no differences" in await self.run(verify)
         return output
 
