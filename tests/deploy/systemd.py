@@ -20,15 +20,22 @@ UNIT: Final = ROOT / "config" / "systemd" / "metastore-proxy@.service"
 HEARTBEAT_UNIT: Final = UNIT.with_name("metastore-proxy-heartbeat.service")
 
 _SYSTEM_PATH: Final = re.compile(r"(?<![\w.])/(?=etc/|opt/|usr/local/|var/lib/)")
-# Starts the unit that is the last argument, with as few variables as systemd would give it.
+# Starts or restarts the unit that is the last argument, with as few variables as systemd would
+# give it.
 _SYSTEMCTL: Final = """#!/bin/bash
 unit=${!#}
 file=/etc/systemd/system/${unit/@*/@}.service
 mkdir -p /var/lib/"$(sed -n 's/^StateDirectory=//p' "$file")"
 command=$(sed -n "s/^ExecStart=//; T; s/%i/${unit#*@}/; p" "$file")
 cd /
+if [ "$1" = restart ]; then
+  pid=$(cat /var/lib/"$unit".pid)
+  kill $pid
+  # An orphan that nothing has reaped yet has no command line.
+  while grep -qs . /proc/$pid/cmdline; do sleep 0.1; done
+fi
 env -i PATH=/usr/bin:/bin $command >> /var/lib/journal 2>&1 < /dev/null &
-echo $! >> /var/lib/pids
+echo $! | tee -a /var/lib/pids > /var/lib/"$unit".pid
 """
 
 

@@ -51,7 +51,7 @@ class Machine:
     """Runs code blocks from the documentation, at most once each."""
 
     def __init__(self, pair: PostgresPair) -> None:
-        self._pair = pair
+        self.pair = pair
         self._directory = pair.directory
         self._checkout = pair.directory / "checkout"
         self._ports: dict[str, int] = {}
@@ -59,8 +59,8 @@ class Machine:
 
     def localize(self, text: str) -> str:
         """Replace the documented hosts and ports with local ones."""
-        text = text.replace("primary:5432", f"127.0.0.1:{self._pair.primary.port}")
-        text = text.replace("replica:5432", f"127.0.0.1:{self._pair.standby.port}")
+        text = text.replace("primary:5432", f"127.0.0.1:{self.pair.primary.port}")
+        text = text.replace("replica:5432", f"127.0.0.1:{self.pair.standby.port}")
         text = re.sub(r"(quickwit|replica|router)-host|0\.0\.0\.0", "127.0.0.1", text)
         return re.sub(r"\b7[2-5]8[01]\b", lambda match: str(self._port(match[0])), text)
 
@@ -93,13 +93,13 @@ class Machine:
         file = self._checkout / re.sub(r"\W", "-", str(block))
         file.write_text(self.localize(block.text))
         command = [sys.executable] if block.language == "python" else ["bash", "-eu"]
-        programs = [self._checkout / ".venv" / "bin", self._pair.binaries]
+        programs = [self._checkout / ".venv" / "bin", self.pair.binaries]
         if "helm " in block.text:
             programs.append(find_program("helm").parent)
         environment = {
             "PATH": ":".join([*map(str, programs), os.environ["PATH"]]),
             "PYTHONPATH": str(ROOT),
-            "PGPASSWORD": self._pair.password,
+            "PGPASSWORD": self.pair.password,
         }
         process = ChildProcess(file.name, self._directory)
         in_checkout: list[str | Path] = ["sh", "-c", 'cd "$0" && exec "$@"', self._checkout]
@@ -111,8 +111,8 @@ class Machine:
 
     async def create_database(self, name: str) -> None:
         """Create an empty database that `quickwit` owns."""
-        await self._pair.primary.execute(f"CREATE DATABASE {name} OWNER quickwit")
-        await self._pair.wait_caught_up()
+        await self.pair.primary.execute(f"CREATE DATABASE {name} OWNER quickwit")
+        await self.pair.wait_caught_up()
 
     async def wait_until_healthy(self) -> None:
         """Wait until all nodes report no diagnostic."""
@@ -137,7 +137,7 @@ class Machine:
     async def create_sample_index(self) -> None:
         """Create the index `hdfs-logs`, with splits."""
         await create_sample_index(self.localize("localhost:7281"))
-        await self._pair.wait_caught_up()
+        await self.pair.wait_caught_up()
         await wait_for_cache_sync(self.localize("localhost:7381"))
 
     def read_log(self, node_id: str) -> str:
