@@ -17,9 +17,6 @@ from proxy.roles import Role
 from proxy.routing import consistency
 from proxy.rpcs import RPCS, Metadata
 from proxy.server.grpc_server import GrpcServer
-from proxy.server.large_requests import LargeRequestAdmission
-from proxy.server.memory_limit import MemoryLimit
-from proxy.telemetry.metrics import Metrics
 from tests.support.cluster import create_index_request
 from tests.support.documents import compact, split_metadata, split_query, uid_text
 from tests.support.plain import PlainClient
@@ -152,9 +149,3 @@ async def bare_server() -> AsyncIterator[tuple[GrpcServer, grpc.aio.Channel]]:
             yield server, channel
     finally:
         await server.close(1.0, asyncio.Event())
-
-
-def large_request_admission() -> LargeRequestAdmission:
-    """Return the admission of a node without a memory limit."""
-    metrics = Metrics(Role.METASTORE)
-    return LargeRequestAdmission(20 * 1024 * 1024, MemoryLimit(None, metrics), metrics)

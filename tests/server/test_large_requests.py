@@ -29,7 +29,8 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.rpcs import RPCS
 from proxy.server import request_limits as limits
-from tests.server.support import large_request_admission
+from proxy.server.large_requests import LargeRequestAdmission
+from proxy.telemetry.metrics import Metrics
 from tests.support.cluster import scaled
 from tests.support.documents import compact, terms_filter
 from tests.support.metastore import CHANNEL_OPTIONS, CallError, MetastoreDriver, empty_tables
@@ -280,7 +281,7 @@ async def test_compressed_requests(
 
 
 async def test_heavy_requests_take_turns_without_blocking_light_ones() -> None:
-    admission = large_request_admission()
+    admission = LargeRequestAdmission(20 * MIB, Metrics(Role.METASTORE))
     rpc = RPCS["GetIndexTemplate"]
 
     def request_of(size: int) -> bytes:

@@ -21,11 +21,11 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.rpcs import RPCS
 from proxy.server import large_requests
+from proxy.telemetry.metrics import Metrics
 from proxy.upstream.database_handler import DatabaseHandler
 from tests.server.support import (
     bare_server,
     create_splits,
-    large_request_admission,
     read_listing,
     start_search,
     unbuffered_channel,
@@ -54,6 +54,7 @@ def in_use(node: Node) -> set[str]:
         "admission": any(admission._calls_by_rpc.values()) or admission._calls_during_recovery,
         "early headers": service._early_header_quota.used,
         "request budget": service._large_requests._budget.used,
+        "large requests": service._memory_limit._held_bytes,
         "response budget": service._response_budget.used,
         "connection's share": service._response_budget._used_by_connection,
         "running writes": service._write_queues._running,
@@ -95,7 +96,8 @@ async def test_calls_that_wait_for_the_database(
             *(write(large_write.SerializeToString(), timeout=60) for _ in range(6)),
         ]
         reads = {"calls", "calls metric", "admission", "early headers", "request budget"}
-        await until_in_use(node, reads | {"running writes", "waiting writes", "waiting bytes"})
+        writes = {"large requests", "running writes", "waiting writes", "waiting bytes"}
+        await until_in_use(node, reads | writes)
 
         async def fail_calls() -> bool:
             await clean_database.execute(FAIL_WAITING_STATEMENTS)
@@ -135,7 +137,7 @@ async def test_request_that_waits_for_the_budget(
 ) -> None:
     if ending == "timeout":
         monkeypatch.setattr(large_requests, "_QUEUE_TIMEOUT_SECONDS", 0.01)
-    admission = large_request_admission()
+    admission = large_requests.LargeRequestAdmission(20 * MIB, Metrics(Role.METASTORE))
 
     async def wait() -> None:
         with suppress(errors.Unavailable, asyncio.CancelledError):
@@ -176,7 +178,7 @@ async def test_canceled_check_keeps_its_budget_until_its_thread_ends(
         raise errors.InvalidArgument("injected")
 
     monkeypatch.setattr(large_requests, "check_structure", check_structure)
-    admission = large_request_admission()
+    admission = large_requests.LargeRequestAdmission(20 * MIB, Metrics(Role.METASTORE))
     check = asyncio.create_task(admission.check(RPCS["ListSplits"], bytes(MIB)))
     await until(has_started.is_set)
     # A shutdown can cancel a call that its caller has already canceled.
