@@ -34,13 +34,14 @@ MIN_RESPONSE_FRACTION: Final = sized(1.0, smoke=0.999)
 
 
 class FrameType(IntEnum):
-    """The HTTP/2 frames that the generator handles."""
+    """The HTTP/2 frames that the benchmarks handle."""
 
     DATA = 0x0
     HEADERS = 0x1
     RST_STREAM = 0x3
     SETTINGS = 0x4
     PING = 0x6
+    GOAWAY = 0x7
     WINDOW_UPDATE = 0x8
 
 
@@ -89,22 +90,22 @@ class _Http2Connection:
     ) -> None:
         self._reader = reader
         self._writer = writer
-        self._headers = _encode_headers(authority, request.path)
+        self._headers = encode_headers(authority, request.path)
         self._body = MESSAGE_HEADER.pack(0, len(request.payload)) + request.payload
         self._stream_ids = itertools.count(1, 2)
         self._received_bytes: Counter[int] = Counter()
         self._unacknowledged_bytes = 0
 
         settings = struct.pack(">HI", SETTING_INITIAL_WINDOW_SIZE, WINDOW_BYTES)
-        writer.write(PREFACE + _frame(FrameType.SETTINGS, settings))
-        writer.write(_frame(FrameType.WINDOW_UPDATE, WINDOW_BYTES.to_bytes(4)))
+        writer.write(PREFACE + encode_frame(FrameType.SETTINGS, settings))
+        writer.write(encode_frame(FrameType.WINDOW_UPDATE, WINDOW_BYTES.to_bytes(4)))
 
     def send_request(self) -> None:
         stream_id = next(self._stream_ids)
         self._received_bytes[stream_id] = 0
         self._writer.write(
-            _frame(FrameType.HEADERS, self._headers, FLAG_END_HEADERS, stream_id)
-            + _frame(FrameType.DATA, self._body, FLAG_END_STREAM, stream_id)
+            encode_frame(FrameType.HEADERS, self._headers, FLAG_END_HEADERS, stream_id)
+            + encode_frame(FrameType.DATA, self._body, FLAG_END_STREAM, stream_id)
         )
 
     async def read_response(self) -> int:
@@ -122,23 +123,26 @@ class _Http2Connection:
                 case FrameType.RST_STREAM if stream_id in self._received_bytes:
                     raise ConnectionError("the server reset a stream")
                 case FrameType.SETTINGS if not flags & FLAG_ACK:
-                    self._writer.write(_frame(FrameType.SETTINGS, b"", FLAG_ACK))
+                    self._writer.write(encode_frame(FrameType.SETTINGS, b"", FLAG_ACK))
                 case FrameType.PING if not flags & FLAG_ACK:
-                    self._writer.write(_frame(FrameType.PING, payload, FLAG_ACK))
+                    self._writer.write(encode_frame(FrameType.PING, payload, FLAG_ACK))
 
     def _replenish_window(self, consumed_bytes: int) -> None:
         self._unacknowledged_bytes += consumed_bytes
         if self._unacknowledged_bytes > WINDOW_BYTES // 2:
             increment = self._unacknowledged_bytes.to_bytes(4)
-            self._writer.write(_frame(FrameType.WINDOW_UPDATE, increment))
+            self._writer.write(encode_frame(FrameType.WINDOW_UPDATE, increment))
             self._unacknowledged_bytes = 0
 
 
-def _frame(frame_type: FrameType, payload: bytes, flags: int = 0, stream_id: int = 0) -> bytes:
+def encode_frame(
+    frame_type: FrameType, payload: bytes, flags: int = 0, stream_id: int = 0
+) -> bytes:
+    """Return one HTTP/2 frame."""
     return FRAME_HEADER.pack(len(payload).to_bytes(3), frame_type, flags, stream_id) + payload
 
 
-def _encode_headers(authority: str, path: str) -> bytes:
+def encode_headers(authority: str, path: str) -> bytes:
     """Encode request headers as HPACK literals without indexing (RFC 7541, section 6.2.2)."""
     headers = {
         ":method": "POST",

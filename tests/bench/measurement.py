@@ -53,6 +53,11 @@ def peak_memory_mib(pid: int) -> float:
     return int(kibibytes) / 1024
 
 
+def reset_peak_memory(pid: int) -> None:
+    """Make `peak_memory_mib` start again from the present size; see proc(5)."""
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
+
+
 def disk_mib(directory: Path) -> float:
     """Return the total size of the files under a directory."""
     total = 0
