@@ -12,7 +12,7 @@ MAX_WAL_BYTES: Final = 32 * 1024 * 1024
 _WAL_FRACTION: Final = 1 / 8
 # An initial load must leave some headroom, or a cache near its limit would be rebuilt repeatedly.
 INITIAL_LOAD_FRACTION: Final = 0.9
-# With saved files, this comes well before the point at which a cache could no longer be rebuilt.
+# With saved caches, this comes well before the point at which a cache could no longer be rebuilt.
 WARNING_FRACTION: Final = 0.8
 
 
@@ -30,7 +30,7 @@ class SizeLimit:
         self.max_bytes = max_bytes
         self.max_wal_bytes = min(MAX_WAL_BYTES, int(max_bytes * _WAL_FRACTION / cache_count))
         self._reserved_bytes: dict[Path, int] = {}
-        # Only for open caches, and not for saved files.
+        # Only for open caches, and not for saved caches.
         self._content_bytes: dict[Path, int] = {}
 
     @property

@@ -2,4 +2,4 @@
 
 
 class BackupError(Exception):
-    """A cache cannot be saved or restored. The message says what to do."""
+    """A cache cannot be exported or restored. The message says what to do."""

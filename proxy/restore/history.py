@@ -58,7 +58,7 @@ def compare_histories(file: BackupFile, newer_file: BackupFile) -> History:
     if not is_later_for_database and not is_later_for_node:
         raise BackupError(
             f"{newer_file.name} is not newer than {file.name}: check the order of the files, and "
-            "save the newer one with --live on a node that syncs with the current database"
+            "export the newer one with --live on a node that syncs with the current database"
         )
     do_clocks_agree = is_later_for_database and is_later_for_node
     # Restored splits keep their timestamps, so they would pass for those of an old dump. The marks

@@ -179,7 +179,7 @@ async def _describe_leftovers(plan: RestorePlan, target: Target) -> None:
     marks = {file.restore_mark() for file in plan.files}
     if await target.restore_mark() not in (None, *marks):
         plan.warnings.append(
-            "an earlier restore wrote to the target, and no file was saved after it, so this "
+            "an earlier restore wrote to the target, and no file was exported after it, so this "
             'restore may lack what that one brought back: see "Repeating a restore" in '
             "docs/recovery-variants.md"
         )

@@ -121,7 +121,7 @@ class NodeGauges(Collector):
         losses = [file.loss for file in cache.saved if file.loss is not None]
         missing = []
         if losses:
-            # Saved files can overlap, so their losses cannot be added up.
+            # Saved caches can overlap, so their losses cannot be added up.
             missing = [
                 (("indexes",), max(loss.indexes for loss in losses)),
                 (("splits",), max(loss.splits for loss in losses)),

@@ -46,7 +46,7 @@ async def wait_until_backed_up(stack: Stack) -> None:
 
     async def check() -> None:
         report = stack.run(f"{execute} metastore-proxy cache save - --live 2>&1 >/dev/null")
-        (last_synced,) = re.findall(r"^Saved .+\((.+) UTC\)", report, re.MULTILINE)
+        (last_synced,) = re.findall(r"^Exported .+\((.+) UTC\)", report, re.MULTILINE)
         assert last_synced > now
 
     await eventually(check, timeout=TIMEOUT_SECONDS)

@@ -103,7 +103,7 @@ async def test_headers_start_working_services_and_export_the_cache(tmp_path: Pat
             result = host.run(commands)
             assert result.returncode == 0, result.stderr
             assert "replica-1" in result.stdout
-            assert "Saved 1 index and " in result.stderr
+            assert "Exported 1 index and " in result.stderr
             assert host.run("metastore-proxy-as router status").returncode == 0
             assert list(host.path("/var/lib/metastore-proxy/qwdata").rglob("*.sqlite"))
 

@@ -33,7 +33,7 @@ class Runbook:
     def save_caches(self) -> list[Path]:
         """Begin step 2, and return the files. The newest is also available as `backup.sqlite`."""
         # The pods are listed in alphabetical order.
-        times = re.findall(r"^Saved .* \((.+) UTC\)", self._run(_block("mktemp")), re.MULTILINE)
+        times = re.findall(r"^Exported .* \((.+) UTC\)", self._run(_block("mktemp")), re.MULTILINE)
         files = sorted(self.directory.glob("exports-*/*.sqlite"))
         _, newest = max(zip(times, files, strict=True))
         (self.directory / "backup.sqlite").symlink_to(newest)
