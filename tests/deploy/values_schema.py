@@ -227,6 +227,9 @@ def build_schema() -> Schema:
 
 
 def _infer_schema(path: str, default: Any) -> Schema:
+    if path.endswith(".createOnInstall"):
+        # `helm upgrade --reuse-values` omits a key that the installed chart lacks.
+        return {"type": ["boolean", "null"]}
     if isinstance(default, bool):
         return {"type": "boolean"}
     for suffix, schema in CHART_VALUES.items():
