@@ -78,8 +78,14 @@ BEGIN
     IF current_setting('metastore_proxy.skip_login_check') = 'true' THEN
         RETURN;
     END IF;
-    IF (SELECT NOT rolcanlogin OR rolvaliduntil < now() FROM pg_authid WHERE rolname = 'quickwit_replication') THEN
+    IF (SELECT NOT rolcanlogin OR rolvaliduntil < now() FROM pg_roles WHERE rolname = 'quickwit_replication') THEN
         RAISE EXCEPTION 'it could not log in: run ALTER ROLE quickwit_replication LOGIN VALID UNTIL ''infinity''';
+    END IF;
+    IF password <> '' THEN
+        RETURN;
+    END IF;
+    IF NOT has_table_privilege('pg_authid', 'SELECT') THEN
+        RAISE EXCEPTION 'only a superuser can check its password: set REPLICATION_PASSWORD or SKIP_LOGIN_CHECK';
     END IF;
     IF (SELECT rolpassword IS NULL FROM pg_authid WHERE rolname = 'quickwit_replication') THEN
         RAISE EXCEPTION 'it has no password: set REPLICATION_PASSWORD';

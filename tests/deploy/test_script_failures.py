@@ -273,3 +273,16 @@ async def test_replication_user_must_be_able_to_log_in(database: ScratchDatabase
     await run_script(database.pair, script, database.name)
     await database.execute("ALTER ROLE quickwit_replication NOLOGIN")
     await assert_rejected(database, "could not log in", database.name, script=script)
+
+
+async def test_replication_user_needs_no_superuser(database: ScratchDatabase) -> None:
+    await database.execute("DROP ROLE IF EXISTS quickwit_replication")
+    # Before PostgreSQL 16, only a superuser can create a role with REPLICATION.
+    is_old = await database.value("SELECT current_setting('server_version_num')::int < 160000")
+    await database.execute(
+        f"ALTER ROLE {ADMINISTRATOR.user} {'SUPERUSER' if is_old else 'REPLICATION'}"
+    )
+    arguments = (database.pair, "replication.sql", database.name, ADMINISTRATOR)
+    with pytest.raises(ScriptError, match="set REPLICATION_PASSWORD"):
+        await run_script(*arguments)
+    await run_script(*arguments, REPLICATION_PASSWORD="secret")
