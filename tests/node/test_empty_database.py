@@ -7,9 +7,12 @@ from contextlib import AsyncExitStack
 
 import asyncpg
 import pytest
+from msgspec.structs import replace
 
+from proxy.cli.demo.processes import free_port
 from proxy.replication import monitor
 from proxy.roles import Role
+from proxy.upstream import primary_nodes
 from tests.cache.replacement import dump, restore
 from tests.server.support import create_splits, search
 from tests.support.http import get
@@ -119,6 +122,43 @@ async def test_node_follows_an_address_that_is_corrected(migrated_database, modu
             relay.targets = [right_address]
             await until(lambda: new.state.is_ready, lambda: codes(new))
             assert len((await search(address(new), index_uid)).split_ids) == 3
+
+
+@pytest.mark.parametrize("returns", [True, False], ids=["failover", "wrong URI"])
+async def test_node_waits_briefly_for_a_peer_without_a_database(
+    migrated_database, empty_database, monkeypatch, returns
+):
+    if not returns:
+        monkeypatch.setattr(primary_nodes, "FAILING_NODE_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(primary_nodes, "DISCOVERY_TIMEOUT_SECONDS", 0.5)
+    server = f"127.0.0.1:{migrated_database.pair.primary.port}"
+    async with Relay(server) as relay:
+        uri = migrated_database.primary_uri.replace(server, relay.address)
+        async with running(with_uri(local_config("old", Role.METASTORE), uri)) as old:
+            await create_splits(address(old), migrated_database, "logs", 3)
+            relay.targets = [f"127.0.0.1:{free_port()}"]
+            await relay.disconnect()
+            await until(lambda: not old.state.is_ready)
+            config = local_config("new", Role.METASTORE, empty_database, old)
+            async with running(config, is_ready=False) as new:
+                if returns:
+                    await asyncio.sleep(1.5)
+                    relay.targets = [server]
+                    await wait_until_refused(new)
+                else:
+                    await until(lambda: new.state.is_ready, lambda: codes(new))
+
+
+@pytest.mark.slow
+async def test_nodes_of_a_new_cluster_do_not_wait_for_each_other(empty_database):
+    first = local_config("first", Role.METASTORE, empty_database)
+    second = local_config("second", Role.METASTORE, empty_database)
+    seeds = tuple(f"127.0.0.1:{config.gossip_listen_port}" for config in (first, second))
+    async with (
+        running(replace(first, peer_seeds=seeds), is_ready=False) as one,
+        running(replace(second, peer_seeds=seeds), is_ready=False) as other,
+    ):
+        await until(lambda: one.state.is_ready and other.state.is_ready, timeout=30)
 
 
 async def test_cluster_without_splits_has_nothing_to_lose(migrated_database, empty_database):
