@@ -8,11 +8,13 @@ from pathlib import Path
 import pytest
 
 from proxy.cache.file import cache_path, new_saved_path
+from proxy.cli.demo.processes import free_port
 from proxy.roles import Role
 from proxy.status.text import render_text
 from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.http import get
-from tests.support.local import address, local_config, running
+from tests.support.local import address, local_config, running, with_uri
+from tests.support.relay import Relay
 from tests.support.waiting import until
 
 
@@ -114,3 +116,26 @@ async def test_node_without_a_fallback_holds_no_rollout(
     async with running(config) as new:
         await until(lambda: sees_saved_cache(new))
         assert await probe(new) == 200
+
+
+async def test_node_waits_for_a_peer_that_reconnects_after_it(primary, migrated_database):
+    """The database comes back from an outage without its data, and Quickwit writes immediately."""
+    database = migrated_database
+    server = f"127.0.0.1:{database.pair.primary.port}"
+    index_uid = await create_splits(address(primary), database, "logs", 3)
+    async with Relay(server) as relay:
+        config = local_config("old", Role.READ_REPLICA, None, primary)
+        uri = database.primary_uri.replace(server, relay.address)
+        async with running(with_uri(config, uri)) as old:
+            await wait_until_cached(address(old), index_uid, 3)
+            relay.targets = [f"127.0.0.1:{free_port()}"]
+            await relay.disconnect()
+            await until(lambda: "cache_sync_failed" in codes(old))
+            await database.execute("TRUNCATE indexes CASCADE")
+            await create_splits(address(primary), database, "other", 1)
+            config = local_config("new", Role.READ_REPLICA, database, primary)
+            async with running(config) as new:
+                assert await probe(new) == 503
+                relay.targets = [server]
+                await until(lambda: sees_saved_cache(new))
+                assert await probe(new) == 503

@@ -8,6 +8,7 @@ from proxy.problems import Problem, ProblemCode
 from proxy.state.cache_status import SavedCache
 from proxy.state.database_report import DatabaseReport
 from proxy.state.node_state import evaluate
+from proxy.state.rollout import RolloutGuard
 from tests.status.support import NOW, aged, available_cache, backend, changed, report_of
 
 SAVED = {"replica": [ProblemCode.CACHE_SAVED]}
@@ -63,3 +64,27 @@ def test_hold_never_keeps_a_node_from_searchers(problems, changes, is_held):
 def test_node_that_kubernetes_does_not_ask_reports_nothing():
     state = evaluate(changed(NEW, replica_problems=SAVED, has_rollout_probe=False), NOW)
     assert not state.problems
+
+
+def seconds_held(unsynced_until, identity="1/1"):
+    """Return the seconds of a minute in which a ready node holds a rollout, and guards at all."""
+    guard = RolloutGuard(is_active=True)
+    peer = backend("replica", identity=identity).backend
+    held = []
+    active = []
+    for second in range(60):
+        unsynced = [peer] if second < unsynced_until else []
+        report = changed(NEW, unsynced_peers=unsynced, guards_saved_caches=guard.is_active)
+        report = changed(report, awaits_peer=guard.awaits_peer(report, NOW + second))
+        state = evaluate(report, NOW)
+        guard.record_ready(NOW + second, has_passed=not state.holds_rollout)
+        held.append(state.holds_rollout)
+        active.append(guard.is_active)
+    return sum(held), sum(active)
+
+
+def test_peer_that_is_not_syncing_delays_a_rollout_only_briefly():
+    assert seconds_held(unsynced_until=0) == (0, 0)
+    assert seconds_held(unsynced_until=5) == (7, 7)
+    assert seconds_held(unsynced_until=60) == (20, 60)
+    assert seconds_held(unsynced_until=60, identity="2/1") == (0, 0)
