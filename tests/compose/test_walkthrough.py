@@ -80,13 +80,14 @@ async def test_search_without_databases(stack: Stack) -> None:
 
 def recovery_script(*texts: str, has_newer_file: bool) -> str:
     """Join the guide's blocks for steps 1 to 5, which must run in one shell."""
-    texts = ("compose stop --timeout", "mktemp", *texts, "--yes", "--wait --no-deps")
+    plan = "\nwith_files metastore-proxy restore"
+    texts = ("compose stop --timeout", "mktemp", *texts, plan, "--wait --no-deps")
     page = ROOT / "docs" / "recovery-containers.md"
     steps = [f"\n{block.text}" for block in blocks(page) if block.needs == "Docker"]
     script = ""
     for text in texts:
         (step,) = (step for step in steps if text in step)
-        script += step
+        script += f"{step}{step.rstrip()} --yes\n" if text == plan else step
     return script if has_newer_file else script.replace(" --newer newer.sqlite", "")
 
 

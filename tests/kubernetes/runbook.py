@@ -54,7 +54,8 @@ class Runbook:
             ":5432/quickwit", f":5432/quickwit{VERIFY_FULL}"
         )
         assert VERIFY_FULL in script
-        output = self._run(script)
+        assert "Nothing was changed" in self._run(script)
+        output = self._run(script.replace("\nEOF", " --yes\nEOF"))
         assert re.search(r"Restored (\d+) of \1 indexes", output), output
 
     def start_writers(self) -> None:

@@ -201,12 +201,17 @@ class Operator:
     # Step 4
 
     async def restore(self, *options: str) -> str:
-        """Run the restore, with the second file if there is one. Return the output."""
+        """Plan and run the restore, with the second file if there is one. Return the output."""
+        output = ""
         if self.max_duplicates:
             options = (*options, "--allow-duplicates")
-        script = self._restore_script("newer.sqlite --yes").rstrip()
-        output = await self.run(" ".join([script, *options]))
-        assert "Restored" in output
+        for text, expected in (
+            ("\nmetastore-proxy restore", "Nothing was changed"),
+            ("newer.sqlite --yes", "Restored"),
+        ):
+            script = " ".join([self._restore_script(text).rstrip(), *options])
+            output = await self.run(script)
+            assert expected in output
         return output
 
     async def rewind_consumer_group(self, kafka: Kafka, index_id: str) -> None:

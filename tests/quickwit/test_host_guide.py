@@ -167,7 +167,11 @@ async def recover(user, host):
 
     await run_among_exports("TRUNCATE")
     await wait_for_status(host, "cache_waiting")
-    assert "Restored 1 of 1 indexes" in await run_among_exports("--yes")
+    output = await run(
+        host, "cd ~/exports-*\n" + script("\nmetastore-proxy restore") + script("--yes")
+    )
+    assert "Nothing was changed" in output
+    assert "Restored 1 of 1 indexes" in output
     await wait_for_status(host, "No problems detected")
     await start(user.control_plane, user.indexer)
 
