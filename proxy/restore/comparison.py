@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from proxy import errors
 from proxy.cache.file import FileHeader
 from proxy.restore import metadata
-from proxy.restore.backup_file import BackupFile, SavedIndex, SavedSplit
+from proxy.restore.backup_file import BackupFile, SavedIndex, SavedSplit, SplitFinder
 from proxy.restore.history import last_change
 
 # Quickwit applies retention hourly by default. If a file has a split that expired longer ago than
@@ -134,14 +134,14 @@ def _compare_splits(file: BackupFile, later: BackupFile, index: SavedIndex) -> I
     # Merges keep the source and the partition.
     missing = defaultdict[tuple[str, int], list[_Extent]](list)
     added = defaultdict[tuple[str, int], list[_Extent]](list)
-    for owner, split_id in _find_unshared_splits(file, later, index.index_uid):
-        split = owner.split(index.index_uid, split_id)
+    uid = index.index_uid
+    for split in later.splits_missing_from(uid, SplitFinder(file, uid)):
+        if split.published_at < seen_until:
+            yield f"the second has earlier splits of `{index.index_id}`, as from an old dump"
+        added[split.source_id, split.partition_id].append(_Extent.of(split))
+    for split in file.splits_missing_from(uid, SplitFinder(later, uid)):
         extent = _Extent.of(split)
-        if owner is later:
-            if split.published_at < seen_until:
-                yield f"the second has earlier splits of `{index.index_id}`, as from an old dump"
-            added[split.source_id, split.partition_id].append(extent)
-        elif not expired_from <= extent.end < expired_until:
+        if not expired_from <= extent.end < expired_until:
             missing[split.source_id, split.partition_id].append(extent)
     if not all(_may_be_merged(splits, added[group]) for group, splits in missing.items()):
         yield f"the second lacks splits of `{index.index_id}` that no merge or retention explains"
@@ -153,25 +153,6 @@ def _retention(file: BackupFile, index: SavedIndex) -> float:
             config = metadata.parse(file.index_metadata(index.index_uid)).index_config
             return metadata.retention_seconds(config.retention)
     return math.inf
-
-
-def _find_unshared_splits(
-    first: BackupFile, second: BackupFile, index_uid: str
-) -> Iterator[tuple[BackupFile, str]]:
-    """Yield the ID of each split that only one file has, together with that file."""
-    second_ids = second.split_ids(index_uid)
-    second_id = next(second_ids, None)
-    for first_id in first.split_ids(index_uid):
-        while second_id is not None and second_id < first_id:
-            yield second, second_id
-            second_id = next(second_ids, None)
-        if second_id == first_id:
-            second_id = next(second_ids, None)
-        else:
-            yield first, first_id
-    if second_id is not None:
-        yield second, second_id
-        yield from ((second, split_id) for split_id in second_ids)
 
 
 def _may_be_merged(missing: list[_Extent], added: list[_Extent]) -> bool:

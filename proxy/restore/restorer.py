@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
@@ -15,11 +15,13 @@ from proxy.postgres.errors import describe
 from proxy.postgres.migrations import DeferredOutcome, ProgressCallback
 from proxy.postgres.schema import SchemaLocation, inspect_schema, translate_schema_errors
 from proxy.restore import BackupError, metadata
+from proxy.restore.backup_file import SavedSplit
 from proxy.restore.plan import ERASED_ADVICE, IndexPlan, RestorePlan, SplitProgress
-from proxy.restore.target import Target
+from proxy.restore.target import NewIndex, Target
 
 APPLICATION_NAME: Final = "metastore-proxy-restore"
 MAX_LISTED_INDEXES: Final = 10
+INDEXES_PER_STATEMENT: Final = 100
 _SCHEMA_ADVICE: Final = "restore into a new, empty database"
 _ADVICE: Final[dict[type[Exception], str]] = {
     asyncpg.InvalidSchemaNameError: "set `search_path` to a schema that this user may use",
@@ -95,11 +97,9 @@ class Restorer:
                     await target.lock_indexes()
                 # Quickwit or another restore may have written since the plan was checked.
                 _check_indexes(plan, await target.index_uids())
+                await _add_indexes(target, indexes)
+                await target.add_splits(progress.track(_list_splits(indexes)))
                 for item in indexes:
-                    await _add_index(target, item)
-                for item in indexes:
-                    splits = progress.track(item.contents.splits())
-                    await target.add_splits(item.index.index_uid, splits)
                     if shards := item.contents.shards():
                         await target.add_shards(shards)
                     if tasks := item.contents.delete_tasks():
@@ -135,13 +135,25 @@ class Restorer:
             await close_quietly(connection)
 
 
-async def _add_index(target: Target, item: IndexPlan) -> None:
-    text = item.contents.restored_metadata()
-    try:
-        await target.add_index(item.index, text, metadata.parse(text).create_timestamp)
-    except asyncpg.UniqueViolationError:
+async def _add_indexes(target: Target, items: Sequence[IndexPlan]) -> None:
+    for start in range(0, len(items), INDEXES_PER_STATEMENT):
+        batch = list(map(_new_index, items[start : start + INDEXES_PER_STATEMENT]))
         # A partial restore takes no table lock, which would block the other indexes' publishes.
-        raise _taken_error([item.index.index_id]) from None
+        if taken_ids := await target.add_indexes(batch):
+            raise _taken_error(taken_ids)
+
+
+def _new_index(item: IndexPlan) -> NewIndex:
+    text = item.contents.restored_metadata()
+    created_at = metadata.parse(text).create_timestamp
+    return NewIndex(item.index.index_uid, item.index.index_id, text, created_at)
+
+
+def _list_splits(items: Sequence[IndexPlan]) -> Iterator[tuple[str, SavedSplit]]:
+    for item in items:
+        index_uid = item.index.index_uid
+        for split in item.contents.splits():
+            yield index_uid, split
 
 
 def _taken_error(index_ids: Collection[str]) -> BackupError:

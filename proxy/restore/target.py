@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, NamedTuple
 
 from proxy.cache.records import IDENTITY_KEY, RESTORE_KEY
 from proxy.metastore import documents
@@ -13,7 +13,7 @@ from proxy.postgres import read_query
 from proxy.postgres.commits import begin, commit
 from proxy.postgres.connection import LIMIT_IDLE_TIME, TrackedConnection
 from proxy.postgres.schema import known_migrations, schema_query
-from proxy.restore.backup_file import NO_TIMESTAMP, Row, SavedIndex, SavedSplit
+from proxy.restore.backup_file import NO_TIMESTAMP, Row, SavedSplit
 
 _SPLIT_COLUMNS: Final = (
     "index_uid",
@@ -30,6 +30,15 @@ _SPLIT_COLUMNS: Final = (
     "publish_timestamp",
     "maturity_timestamp",
 )
+
+
+class NewIndex(NamedTuple):
+    """An index to add, whose creation time is in Unix seconds."""
+
+    index_uid: str
+    index_id: str
+    metadata_json: str
+    created_at: int
 
 
 class Target:
@@ -67,7 +76,7 @@ class Target:
         """Try every kind of write and roll it back, without locking any of Quickwit's rows."""
         execute = self._connection.execute
         # No real index has this ID.
-        index = SavedIndex(":rehearsal", ":rehearsal", 0, None)
+        index = NewIndex(":rehearsal", ":rehearsal", "{}", 0)
         await execute("BEGIN")
         await self._connection.enable_client_check()
         await execute(LIMIT_IDLE_TIME)
@@ -77,8 +86,8 @@ class Target:
                 await execute(migration.sql)
         await execute(_sql("check_sequence"))
         await self.put_templates([])
-        await self.add_index(index, "{}", 0)
-        await self.add_splits(index.index_uid, [])
+        await self.add_indexes([index])
+        await self.add_splits([])
         await self.add_delete_tasks([])
         await self.add_shards([])
         await self.announce_restore()
@@ -145,11 +154,12 @@ class Target:
         """Update the planner's statistics. The server skips the tables of other owners."""
         await self._connection.execute("ANALYZE indexes, splits, shards")
 
-    async def add_index(self, index: SavedIndex, metadata: str, created_at: int) -> None:
-        """Add an index, whose creation time is in Unix seconds."""
-        await self._connection.execute(
-            _sql("create_index"), index.index_uid, index.index_id, metadata, created_at
-        )
+    async def add_indexes(self, indexes: Sequence[NewIndex]) -> set[str]:
+        """Add indexes, and return the IDs of those that conflict with an existing one."""
+        columns = zip(*indexes, strict=True)
+        rows = await self._connection.fetch(_sql("create_indexes"), *columns)
+        added_uids = {row["index_uid"] for row in rows}
+        return {index.index_id for index in indexes if index.index_uid not in added_uids}
 
     async def add_shards(self, rows: Iterable[Row]) -> None:
         """Add shards."""
@@ -159,8 +169,8 @@ class Target:
         """Add the delete tasks whose opstamps are unused."""
         await self._connection.execute(_sql("add_delete_tasks"), _json_array(rows))
 
-    async def add_splits(self, index_uid: str, splits: Iterable[SavedSplit]) -> None:
-        """Add published splits, which are sent as they are read."""
+    async def add_splits(self, splits: Iterable[tuple[str, SavedSplit]]) -> None:
+        """Add published splits, each with its index's UID. They are sent as they are read."""
         records = (
             (
                 index_uid,
@@ -177,7 +187,7 @@ class Target:
                 None if split.published_at == NO_TIMESTAMP else split.published_at,
                 None if split.matures_at == NO_TIMESTAMP else split.matures_at,
             )
-            for split in splits
+            for index_uid, split in splits
         )
         await self._connection.copy_records_to_table(
             "splits", records=records, columns=_SPLIT_COLUMNS

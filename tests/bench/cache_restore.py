@@ -65,16 +65,20 @@ async def _measure_commands(deployment: Deployment, splits: int, report: Report)
     command = [pair.binaries / "pg_dump", "--format=custom", f"--file={dump}", deployment.database]
     pg_dump = await measure("pg_dump", command, **pair.libpq_environment)
     report.add_ratio("cache save vs. pg_dump", save.seconds, pg_dump.seconds, "s")
-    report.add("Size of the saved cache", backup.stat().st_size / MIB, "MiB")
+    report.add("Size of the export", backup.stat().st_size / MIB, "MiB")
     report.add("Size of the compressed dump", dump.stat().st_size / MIB, "MiB")
+
+    await measure("restore without --yes or a target", [*program, "restore", backup])
 
     await pair.create_database("restored")
     command = [pair.binaries / "pg_restore", "--dbname=restored", dump]
     pg_restore = await measure("pg_restore", command, **pair.libpq_environment)
     await check_and_drop("restored")
     await pair.create_database("restored")
-    command = [*program, "restore", backup, "--yes"]
-    restore = await measure("restore", command, QW_METASTORE_URI=pair.primary_uri("restored"))
+    command = [*program, "restore", backup]
+    target = pair.primary_uri("restored")
+    await measure("restore without --yes", command, QW_METASTORE_URI=target)
+    restore = await measure("restore", [*command, "--yes"], QW_METASTORE_URI=target)
     await check_and_drop("restored")
     report.add_ratio("restore vs. pg_restore", restore.seconds, pg_restore.seconds, "s", limit=6.1)
 
