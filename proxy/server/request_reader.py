@@ -31,8 +31,11 @@ _MAX_WAITING_CALLS: Final = 1024
 # Time is counted in the ticks of a timer, so that a blocked event loop makes no read look slow.
 _TICK_SECONDS: Final = 0.02
 # A read is overdue once this many ticks have passed since its call arrived, and since it started.
+# On a busy machine, gRPC's threads can be slow to deliver a request that is already there.
 _CALL_TICKS: Final = 50
-_READ_TICKS: Final = 5
+_READ_TICKS: Final = 20
+# A read that started beyond `_MAX_READS` must end soon after memory has become short.
+_EXTRA_READ_TICKS: Final = 5
 
 
 @dataclass(eq=False, slots=True)
@@ -116,9 +119,10 @@ class RequestReader:
         self._waiting.pop(read).set()
 
     def _start(self, read: _Read) -> None:
-        due_tick = self._tick + _READ_TICKS
-        # A read that starts beyond the limit must end as soon as memory becomes short.
-        read.due_tick = max(read.due_tick, due_tick) if self._has_free_turn() else due_tick
+        if self._has_free_turn():
+            read.due_tick = max(read.due_tick, self._tick + _READ_TICKS)
+        else:
+            read.due_tick = self._tick + _EXTRA_READ_TICKS
         self._started[read] = None
 
     def _reject(self, read: _Read) -> None:

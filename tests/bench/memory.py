@@ -128,7 +128,7 @@ async def measure(node: NodeProcess, flood: Flood, report: Report, name: str) ->
     reset_peak_memory(pid)
     outcomes = await send_flood(node.address, flood)
     ended_at = time.monotonic()
-    detail = ", ".join(f"{count:,} {outcome}" for outcome, count in sorted(outcomes.items()))
+    detail = _describe(outcomes)
     peak = peak_memory_mib(pid)
     report.add(f"Peak, {name}", peak, "MiB", limit=CHART_LIMIT_MIB, detail=detail)
 
@@ -145,24 +145,28 @@ async def measure(node: NodeProcess, flood: Flood, report: Report, name: str) ->
 async def measure_small_searches(node: NodeProcess, report: Report) -> None:
     """Count the ordinary searches that fail while the smaller flood of filters lasts."""
     request = corpus.list_splits(corpus.SMALL_INDEX)
-    failures = 0
+    failures: Counter[str] = Counter()
 
     async def search() -> None:
-        nonlocal failures
         try:
             await caller.fetch(request)
-        except grpc.aio.AioRpcError:
-            failures += 1
+        except grpc.aio.AioRpcError as error:
+            failures[error.code().name] += 1
 
     flood = Flood("filters", large_filter(), FILTER_CALLERS[0], CALLS_PER_CALLER, math.inf)
     async with Caller(node.address) as caller, asyncio.TaskGroup() as group:
         flooding = group.create_task(send_flood(node.address, flood))
         started = time.monotonic()
         await repeat(search, SMALL_SEARCHES, CONCURRENT_SMALL_SEARCHES)
-        detail = f"in {time.monotonic() - started:.0f} s"
+        seconds = time.monotonic() - started
         flooding.cancel()
     name = f"Failures of {SMALL_SEARCHES:,} small searches in a flood of filters"
-    report.add(name, failures, "", limit=0, detail=detail)
+    detail = f"in {seconds:.0f} s; {_describe(failures) or 'all OK'}"
+    report.add(name, failures.total(), "", limit=0, detail=detail)
+
+
+def _describe(outcomes: Counter[str]) -> str:
+    return ", ".join(f"{count:,} {outcome}" for outcome, count in sorted(outcomes.items()))
 
 
 async def send_flood(address: str, flood: Flood, tls: ssl.SSLContext | None = None) -> Counter[str]:
