@@ -110,7 +110,7 @@ async def wait_for_status(host, text):
         output = (await asyncio.to_thread(host.run, command)).stdout
         return text in " ".join(output.split())
 
-    await until(prints_text, lambda: output, timeout=TIMEOUT_SECONDS)
+    await until(prints_text, lambda: output, timeout=90)
     return output
 
 
@@ -119,7 +119,7 @@ async def install(user, host):
     assert "deferred migrations: applied" in await user.run_in_checkout(page, " migrate")
     await user.run_in_checkout(page, "metastore_read_replica.yaml")
     await user.run_in_checkout(page, "metastore_router.yaml")
-    await user.machine.wait_until_healthy()
+    await wait_for_status(host, "router ready")
     assert "BLOCKED" not in await user.run_in_checkout(page, "/dev/tcp")
     searcher = await user.start_node("searcher", searcher={"use_metastore_read_replica": True})
     await user.wait_until_searchable(searcher)
