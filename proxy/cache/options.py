@@ -45,7 +45,8 @@ class CacheOptions:
         """Return the options that the `cache_count` caches of a replica node share."""
         shared_interval = min(cache_count * POLL_SECONDS_PER_CACHE, MAX_POLL_INTERVAL_SECONDS)
         return cls(
-            data_dir=Path(config.data_dir),
+            # Messages name files to delete, and their reader is in another directory.
+            data_dir=Path(config.data_dir).absolute(),
             size_limit=SizeLimit(config.proxy.cache.max_size, cache_count),
             redact_secrets=config.proxy.search_only,
             poll_interval=max(POLL_INTERVAL_SECONDS, shared_interval),

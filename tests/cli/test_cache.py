@@ -164,3 +164,10 @@ async def test_verification_requires_write_access(
     assert results["admin"].status == 0
     assert results["reader"].status == 1
     assert "`reader` is not in `proxy.allowed_writers`" in results["reader"].err
+
+
+def test_files_are_named_by_their_absolute_paths(tmp_path, monkeypatch):
+    """An operator deletes them from a directory other than the node's."""
+    monkeypatch.chdir(tmp_path)
+    config = NodeConfig(Role.READ_REPLICA, data_dir="qwdata")
+    assert CacheOptions.from_config(config, 1).data_dir == tmp_path / "qwdata"

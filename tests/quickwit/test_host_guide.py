@@ -138,8 +138,8 @@ async def follow_checklist(user, host):
     await run(host, "sed -i s,//quickwit:,//quickwit_ro:, /etc/metastore-proxy/replica.env")
     await run(host, "systemctl restart metastore-proxy@replica")
     output = await wait_for_status(host, "cache_file_unused")
-    (pattern,) = re.findall(r"qwdata/\S+\.\*", output)
-    await run(host, f"rm /var/lib/metastore-proxy/{pattern}")
+    (pattern,) = re.findall(r" (/\S+\.\*)", output)
+    await run(host, f"rm {pattern}")
 
     await run(host, *header_blocks(HEARTBEAT_UNIT))
     await until(lambda: "writing the heartbeat" in host.journal(), host.journal, timeout=60)

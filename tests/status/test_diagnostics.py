@@ -182,7 +182,11 @@ def test_router_diagnoses_static_backends(
 def test_database_outage_hides_all_of_its_symptoms() -> None:
     outage = (ProblemCode.DATABASE_UNREACHABLE, ProblemCode.REQUESTS_FAILING)
     cache_keys = {reports.CACHE_ONLY: "true", reports.CACHE_TIMESTAMP: f"{NOW:.0f}"}
-    cache_symptoms = (ProblemCode.DATA_STALE, ProblemCode.CACHE_SYNC_FAILED)
+    cache_symptoms = (
+        ProblemCode.DATA_STALE,
+        ProblemCode.CACHE_SYNC_FAILED,
+        ProblemCode.STANDBY_PROMOTED,
+    )
     node = ScriptedNode(Role.METASTORE)
     node.update(database=UNREACHABLE)
     node.set_members(
