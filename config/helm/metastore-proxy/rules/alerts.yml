@@ -97,7 +97,7 @@ groups:
         annotations:
           summary: "The heartbeat{{ with $labels.database }} of {{ . }}{{ end }} has stopped"
           description: >-
-            Data counts as stale although it appears current, so searches move to the primary database.
+            Data appears current, but beyond `proxy.max_lag` it counts as stale, and searches move to any primary node.
             Start a primary node or `metastore-proxy heartbeat`.
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyheartbeatstopped
 
