@@ -184,6 +184,8 @@ class MetastoreError(Exception):
     served_by = ""
     route = ""
     lag: float | None = None
+    # Set by a node that is healthy, but has no room for the request.
+    is_overload = False
 
     def __init_subclass__(cls) -> None:
         if cls.__module__ == __name__ and not cls.__name__.startswith("_"):

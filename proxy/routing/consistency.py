@@ -25,6 +25,7 @@ ROUTE: Final = "x-metastore-route"  # `replica`, `primary`, `fallback` or `stale
 CACHE: Final = "x-metastore-cache"  # `true` if served from the cache; LAG is then the cache's
 PRIMARY: Final = "x-metastore-primary"  # in errors: the gRPC address of a primary node
 NOT_STARTED: Final = "x-metastore-not-started"  # in errors: `true` if a write reached no database
+OVERLOADED: Final = "x-metastore-overloaded"  # in errors: `true` if the node is healthy, but full
 
 # Request metadata; see `RequestHeaders`
 ALLOW_REPLICA: Final = "x-metastore-allow-replica"

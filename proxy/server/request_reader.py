@@ -150,6 +150,9 @@ class RequestReader:
                     self._reject(read)
             while self._waiting and self._has_free_turn():
                 self._start_next()
+            # Otherwise, a small request would wait for a full turn of every stalled one before it.
+            if self._waiting and next(iter(self._waiting)).due_tick <= self._tick:
+                self._start_next()
         elif self._waiting:
             # Starting all reads at once would undo the recovery before the next check.
             self._start_next()

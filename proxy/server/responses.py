@@ -148,10 +148,19 @@ async def send(operation: Awaitable[None]) -> None:
         raise asyncio.CancelledError from None
 
 
+def overloaded(message: str) -> errors.Unavailable:
+    """Return a rejection that Quickwit retries, and that routers do not hold against the node."""
+    error = errors.Unavailable(message)
+    error.is_overload = True
+    return error
+
+
 async def abort(
     context: Context, error: errors.MetastoreError, metadata: Metadata = ()
 ) -> NoReturn:
     """Fail a call with a status and with Quickwit's encoding of the error in `qw-error-bin`."""
+    if error.is_overload:
+        metadata = (*metadata, (consistency.OVERLOADED, "true"))
     trailers = (*metadata, (errors.ERROR_METADATA_KEY, error.to_json()))
     await context.abort(_STATUS_CODES[error.code], errors.status_message(error), trailers)
 
