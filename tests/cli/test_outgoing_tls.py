@@ -149,7 +149,11 @@ async def test_commands_reach_a_database_that_requires_mutual_tls(
 ) -> None:
     async with behind_tls(fresh_database, database_tls) as uri:
         monkeypatch.setenv("QW_METASTORE_URI", uri)
-        for command in (["migrate"], ["migrate", "--check"], ["restore", str(SAMPLES[3]), "--yes"]):
+        for command in (
+            ["migrate", "--create"],
+            ["migrate", "--check"],
+            ["restore", str(SAMPLES[3]), "--yes"],
+        ):
             result = await run(*command)
             assert result.status == 0, (command, result)
 
