@@ -61,7 +61,9 @@ class AttemptHistory:
         # The limit is for other nodes. Errors from three of this node's own databases must not
         # exclude a fourth, which the same read may need.
         error_counts = Counter(
-            kind for (kind, _), failure in self._failures.items() if failure is Failure.BACKEND
+            kind
+            for (kind, _), failure in self._failures.items()
+            if failure in (Failure.BACKEND, Failure.FULL)
         )
         return [
             candidate
