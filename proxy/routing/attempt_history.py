@@ -79,6 +79,8 @@ class AttemptHistory:
         still connecting: one on a seed that was asked to relay the read, and one on a replica node
         whose lag had grown beyond the read's limit since its last poll.
         """
+        if Failure.FULL in self._failures.values():
+            return True
         failed = [*self._failures]
         if not is_application:
             failed += self._rejected_lags
