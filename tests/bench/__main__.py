@@ -24,6 +24,7 @@ from tests.bench import (
     scaling,
     searcher_latency,
     split_table,
+    sync_cost,
 )
 from tests.bench.environment import STANDARD_SPLITS, Settings, open_environment
 from tests.bench.report import Report, console, python_build
@@ -39,6 +40,7 @@ DEFAULT_SUITES: Final = {
     "memory": memory.run,
     "searcher-latency": searcher_latency.run,
     "database-load": database_load.run,
+    "sync-cost": sync_cost.run,
     "cache-sync": cache_sync.run,
     "cache-restore": cache_restore.run,
     "split-table": split_table.run,

@@ -75,7 +75,7 @@ class Deployment:
 
     async def add_node(self, role: Role, **proxy: Any) -> NodeProcess:
         """Configure a standalone node without starting it."""
-        name, uri = await self._create_user()
+        name, uri = await self.create_user()
         settings = {**STANDALONE_SETTINGS, **proxy}
         return self.cluster.add(name, role, uri if role.uses_database else "", proxy=settings)
 
@@ -98,7 +98,7 @@ class Deployment:
 
     async def start_quickwit(self, binary: Path, uri: str = "") -> QuickwitProcess:
         """Start Quickwit's own metastore node, by default with a user of its own."""
-        name, own_uri = await self._create_user()
+        name, own_uri = await self.create_user()
         node = QuickwitProcess(
             binary, self.cluster, name, ["metastore"], metastore_uri=uri or own_uri, peer_seeds=[]
         )
@@ -119,7 +119,8 @@ class Deployment:
                     total += cpu_seconds(backend.pid)
         return total
 
-    async def _create_user(self) -> tuple[str, str]:
+    async def create_user(self) -> tuple[str, str]:
+        """Return a new user's name, which its node must have too, and its URI."""
         name = f"node{next(_node_numbers)}"
         password = self.cluster.pair.password
         await self.postgres.execute(f"CREATE USER {name} SUPERUSER PASSWORD '{password}'")

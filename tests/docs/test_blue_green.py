@@ -13,9 +13,9 @@ import asyncpg
 import pytest
 
 from tests.docs.pages import ROOT
-from tests.postgres.pgbouncer import pgbouncer
 from tests.postgres.support import synchronous_standbys, wait_for_waiting_commits
 from tests.support.pairs import TemplatePair
+from tests.support.pgbouncer import pgbouncer
 from tests.support.postgres import create_schema
 from tests.support.processes import PostgresPair, PostgresServer
 from tests.support.waiting import until

@@ -22,7 +22,6 @@ from proxy.postgres.errors import recognize_refusals
 from proxy.problems import ProblemCode
 from proxy.roles import Role
 from tests.node.test_rollout import wait_for_problem
-from tests.postgres.pgbouncer import pgbouncer
 from tests.postgres.support import Network, unresponsive_server
 from tests.replication.support import monitoring
 from tests.server.support import create_splits, wait_until_cached
@@ -31,6 +30,7 @@ from tests.support.certificates import CertificateAuthority
 from tests.support.local import address, local_config, running, with_uri
 from tests.support.optional import present
 from tests.support.patching import failing
+from tests.support.pgbouncer import pgbouncer
 from tests.support.postgres import STARTUP_SETTINGS, Credentials, ScratchDatabase
 from tests.support.tcp_server import tcp_server
 from tests.support.waiting import until

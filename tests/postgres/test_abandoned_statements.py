@@ -19,11 +19,11 @@ from proxy.replication.publisher import HeartbeatPublisher
 from proxy.restore.target import Target
 from proxy.roles import Role
 from tests.cache.support import CacheHarness
-from tests.postgres.pgbouncer import pgbouncer
 from tests.postgres.support import Network, count_sessions, database_at, opened
 from tests.replication.support import WRITER
 from tests.server.support import create_splits, wait_until_cached
 from tests.support.local import address, local_config, running, with_uri
+from tests.support.pgbouncer import pgbouncer
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 

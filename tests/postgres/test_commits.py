@@ -15,7 +15,6 @@ import pytest
 
 from proxy.cli.demo.processes import child_environment
 from proxy.postgres import QueryRunner
-from tests.postgres.pgbouncer import pgbouncer
 from tests.postgres.support import (
     assert_commits_keep_waiting,
     count_sessions,
@@ -23,6 +22,7 @@ from tests.postgres.support import (
     synchronous_standbys,
     wait_for_waiting_commits,
 )
+from tests.support.pgbouncer import pgbouncer
 from tests.support.postgres import ScratchDatabase, create_schema, scratch_database
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until

@@ -24,10 +24,10 @@ from proxy.postgres.replacement import ConnectionReplacer
 from proxy.replication.publisher import HeartbeatPublisher
 from proxy.routing.freshness import Freshness, LagSource
 from proxy.routing.primary_database import PrimaryDatabase
-from tests.postgres.pgbouncer import pgbouncer
 from tests.postgres.support import Network, database_at, opened, paused_replay
 from tests.replication.support import WRITER
 from tests.support.optional import present
+from tests.support.pgbouncer import pgbouncer
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until

@@ -13,8 +13,8 @@ import pytest
 from proxy.config import PoolSettings
 from proxy.postgres import Database, QueryRunner
 from proxy.postgres.errors import explain, to_metastore_error
-from tests.postgres.pgbouncer import pgbouncer, supports_prepared_statements
 from tests.postgres.support import connected, opened
+from tests.support.pgbouncer import pgbouncer, supports_prepared_statements
 from tests.support.postgres import ScratchDatabase
 
 CAPACITY = "statement-cache-capacity=100"
