@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.postgres import pgbouncer
+from tests.support import pgbouncer
 
 
 async def test_download_that_cannot_start_counts_as_missing(
