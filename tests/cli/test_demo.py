@@ -59,8 +59,10 @@ class Demo:
     def node(self, node_id: str) -> psutil.Process:
         """Return the process of a running node."""
         for child in psutil.Process(self.process.pid).children():
-            if is_running(child) and child.environ().get("QW_NODE_ID") == node_id:
-                return child
+            # Another child may be exiting, and its environment then belongs to root or is gone.
+            with suppress(psutil.AccessDenied, psutil.NoSuchProcess):
+                if child.environ().get("QW_NODE_ID") == node_id:
+                    return child
         raise AssertionError(f"{node_id} is not running: {self.output}")
 
     def kept_logs(self) -> dict[str, str]:
