@@ -109,5 +109,7 @@ class Host:
 
     def _relocate(self, text: str) -> str:
         text = self._localize(text).replace("user=metastore-proxy", f"user={self._user.pw_name}")
-        text = text.replace("-g metastore-proxy", f"-g {self._user.pw_gid}")
+        # Only root can give a file to another user's group.
+        group = self._user.pw_gid if os.getuid() == 0 else os.getgid()
+        text = text.replace("-g metastore-proxy", f"-g {group}")
         return _SYSTEM_PATH.sub(f"{self._root}/", text)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pwd
 import re
 import stat
 import subprocess
@@ -60,10 +61,11 @@ def test_unknown_node_is_an_error(tmp_path: Path, command: str, error: str) -> N
 
 @pytest.mark.slow
 def test_command_has_the_nodes_user_and_none_of_the_callers_variables() -> None:
+    other_user = "daemon" if os.getuid() == pwd.getpwnam("nobody").pw_uid else "nobody"
     # Other users cannot enter pytest's directories.
     with tempfile.TemporaryDirectory() as directory:
         Path(directory).chmod(0o755)
-        host = Host(Path(directory), user="nobody")
+        host = Host(Path(directory), user=other_user)
         host.program.write_text('#!/bin/sh\nid -un; pwd; echo "$@"; env | grep ^QW_\n')
         host.path("/etc/metastore-proxy/replica.env").write_text("QW_NODE_ID='a&b'\n")
         result = host.run("QW_DATA_DIR=/elsewhere metastore-proxy-as replica cache save -")
