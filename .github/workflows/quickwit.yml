@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tag: ${{ fromJSON(github.event_name == 'schedule' && '["0.9.0", "latest", "edge"]' || '["0.9.0"]') }}
+        tag: ${{ fromJSON(github.event_name == 'schedule' && '["0.9.3", "latest", "edge"]' || '["0.9.3"]') }}
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:
