@@ -6,6 +6,7 @@ node that uses the same database.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
@@ -47,14 +48,22 @@ class _ObservedWriter:
 class MisconfigurationDetector:
     """Compares this node's identity with the heartbeat writer and the cluster's members."""
 
-    def __init__(self, identity: HeartbeatWriter, *, discovery_time: float) -> None:
+    def __init__(
+        self,
+        identity: HeartbeatWriter,
+        *,
+        discovery_time: float,
+        extra_cluster_ids: Collection[str] = (),
+    ) -> None:
         """Create a detector.
 
         Args:
             identity: This node.
             discovery_time: How long gossip may take to discover a node, in seconds.
+            extra_cluster_ids: The other IDs that count as this cluster's.
         """
         self._identity = identity
+        self._cluster_ids = {identity.cluster_id, *extra_cluster_ids}
         self._discovery_time = discovery_time
         self._writer: _ObservedWriter | None = None
 
@@ -96,7 +105,7 @@ class MisconfigurationDetector:
             return _duplicate_node_id(local.node_id)
 
         prefix = f"node `{remote.node_id}` uses the same database as `{local.node_id}`"
-        if remote.cluster_id != local.cluster_id:
+        if remote.cluster_id not in self._cluster_ids:
             return Problem(
                 ProblemCode.CLUSTER_ID_MISMATCH,
                 f"{prefix}, but its `cluster_id` is `{remote.cluster_id}` instead of "

@@ -77,6 +77,7 @@ SETTINGS: list[tuple[str, str, Any]] = [
     ("listen_address: node.svc", "advertise_address", "node.svc"),
     ("gossip_interval_ms: 50", "gossip_interval", 0.05),
     ("peer_seeds: [a, 'b:1', a]", "peer_seeds", ("a", "b:1")),
+    ("extra_cluster_ids: [old, older]", "extra_cluster_ids", ("old", "older")),
     ("peer_seeds: a, b:1", "peer_seeds", ("a", "b:1")),
     ("data_dir: file:///qwdata", "data_dir", "/qwdata"),
     ("metastore: {pg: {max_num_connections: 7}}", "pool.max_connections", 7),
@@ -103,6 +104,7 @@ SETTINGS: list[tuple[str, str, Any]] = [
     ("QW_PROXY_ALLOWED_WRITERS=[]", "proxy.allowed_writers", ()),
     ("QW_PROXY_ALLOWED_WRITERS=none", "proxy.allowed_writers", ()),
     ("QW_PROXY_MAX_LAG=none", "proxy.max_lag", None),
+    ("QW_EXTRA_CLUSTER_IDS= old , ,older,", "extra_cluster_ids", ("old", "older")),
     ("QW_PEER_SEEDS= c , ,d:2,", "peer_seeds", ("c", "d:2")),
     (
         "QW_PROXY_ROUTER_ADVERTISE_AS=metastore,metastore_read_replica",

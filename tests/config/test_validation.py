@@ -46,6 +46,7 @@ def test_unsupported_version_is_rejected(problems: Problems, line: str) -> None:
         ("cluster_id: [123]", "`cluster_id`: Expected `str`, got `array`"),
         ("node_id: a_b", "`node_id`: must be a valid host name"),
         ("listen_address: 'a:1'", "`listen_address`: must be a host name or IP"),
+        ("extra_cluster_ids: [old, 'a b']", "`extra_cluster_ids`: item 2 must be a letter"),
         ("peer_seeds: [[1]]", "`peer_seeds`: Expected `str`, got `array` - at `$[0]`"),
         ("peer_seeds: [a, 'a/b']", "`peer_seeds`: item 2 must be `host`, `host:port` or `[v6]"),
         ("rest: {listen_port: '1'}", "`rest.listen_port`: Expected `int`, got `str`"),
