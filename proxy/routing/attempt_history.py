@@ -63,7 +63,7 @@ class AttemptHistory:
         error_counts = Counter(
             kind
             for (kind, _), failure in self._failures.items()
-            if failure in (Failure.BACKEND, Failure.FULL)
+            if failure in (Failure.BACKEND, Failure.SHORT_OF_MEMORY)
         )
         return [
             candidate
@@ -79,7 +79,7 @@ class AttemptHistory:
         still connecting: one on a seed that was asked to relay the read, and one on a replica node
         whose lag had grown beyond the read's limit since its last poll.
         """
-        if Failure.FULL in self._failures.values():
+        if Failure.SHORT_OF_MEMORY in self._failures.values():
             return True
         failed = [*self._failures]
         if not is_application:

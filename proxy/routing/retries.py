@@ -27,7 +27,7 @@ class Failure(Enum):
         CONNECTION: The connection broke, the node became unresponsive, or the error came from the
             transport rather than from the metastore.
         BUSY: The node was overloaded and rejected the request without processing it.
-        FULL: The node is healthy, but short of memory. The call does not wait for it.
+        SHORT_OF_MEMORY: The node is healthy, but rejects large requests. The call does not wait.
         STALE: The node exceeds the lag limit. It remains a candidate for a stale response.
         SLOW: There was no response in time, and this node's cache can serve the read instead.
         BACKEND: The node returned an error that another node might not.
@@ -39,7 +39,7 @@ class Failure(Enum):
     UNSENT = auto()
     CONNECTION = auto()
     BUSY = auto()
-    FULL = auto()
+    SHORT_OF_MEMORY = auto()
     STALE = auto()
     SLOW = auto()
     BACKEND = auto()
