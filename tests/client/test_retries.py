@@ -131,6 +131,7 @@ async def test_failed_write_is_never_retried(handler: UnaryHandler | None) -> No
         assert first.calls.total() + second.calls.total() == 1
 
 
+@pytest.mark.timing
 async def test_slow_call_is_not_retried(nodes: Nodes) -> None:
     for node in nodes.all:
         node.unary = hang
@@ -158,6 +159,7 @@ async def test_write_waits_for_primary_to_restart(nodes: Nodes) -> None:
     assert nodes.primary.calls.total() == 5
 
 
+@pytest.mark.timing
 async def test_calls_fail_quickly_when_nodes_are_down_or_black_holed(nodes: Nodes) -> None:
     await nodes.fresh.stop()
     options = ClientOptions(connect_timeout=0.5)

@@ -330,6 +330,7 @@ class TestLifecycle:
         assert database.uri.redacted in str(caught.value)
         assert login.get("password", fresh_database.pair.password) not in str(caught.value)
 
+    @pytest.mark.timing
     async def test_unresponsive_server_times_out(self) -> None:
         settings = PoolSettings(acquire_timeout=0.3)
         async with unresponsive_server() as (host, port):
@@ -350,6 +351,7 @@ class TestLifecycle:
             await database.pool.close()
         await until(lambda: has_no_sessions(fresh_database))
 
+    @pytest.mark.timing
     async def test_close_waits_for_queries_until_its_timeout(
         self, fresh_database: ScratchDatabase
     ) -> None:

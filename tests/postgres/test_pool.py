@@ -34,6 +34,7 @@ from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 
+@pytest.mark.timing
 async def test_blackholed_idle_connections_cost_a_single_timeout(
     fresh_database: ScratchDatabase,
 ) -> None:
@@ -177,6 +178,7 @@ async def test_queries_wait_for_a_restarting_database(
         assert await asyncio.gather(*reads) == [1] * 10
 
 
+@pytest.mark.timing
 async def test_wait_for_a_stopped_database_is_limited(
     module_pair: PostgresPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -295,6 +297,7 @@ async def test_busy_connection_survives_a_slow_ping(
         assert await QueryRunner(database, writes=True).fetchval(sql) == pid
 
 
+@pytest.mark.timing
 async def test_frozen_server_does_not_delay_cancellation(module_pair: PostgresPair) -> None:
     server = module_pair.primary
     async with opened(server.uri(), SMALL_POOL) as database:
