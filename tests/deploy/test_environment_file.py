@@ -1,0 +1,118 @@
+"""How `metastore-proxy-as`, through which every unit starts, reads NAME.env."""
+
+from __future__ import annotations
+
+import subprocess
+from typing import Final
+
+import pytest
+
+from tests.deploy.systemd import HEARTBEAT_UNIT, UNIT, Host, header_blocks
+
+FILE: Final = "/etc/metastore-proxy/replica.env"
+
+
+@pytest.fixture(scope="module")
+def host(tmp_path_factory: pytest.TempPathFactory) -> Host:
+    host = Host(tmp_path_factory.mktemp("host"))
+    host.program.write_text('#!/bin/sh\nprintf "%s|%s" "$URI" "$LAST"; echo logged >&2\n')
+    return host
+
+
+def start(host: Host, content: bytes) -> subprocess.CompletedProcess[str]:
+    host.path(FILE).write_bytes(content)
+    return host.run("metastore-proxy-as replica run")
+
+
+def assert_rejected(host: Host, result: subprocess.CompletedProcess[str], detail: str) -> None:
+    assert (result.returncode, result.stdout) == (2, "")
+    (message,) = result.stderr.splitlines()
+    assert message.startswith(f"metastore-proxy-as: {host.path(FILE)}{detail}")
+    assert "hunter" not in message
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *(
+            f"URI=hunter{text}hunter"
+            for text in ("&", ";", " ", "$", "#", "`", "|", ">", "(", "\\")
+        ),
+        *(f"URI=hunter{text}hunter" for text in (" #", "$$", "'", '"', "`true`", "$(true)", "\r")),
+        *(f'URI="hunter{text}hunter"' for text in ("$$", "$1", "$?", "`true`", '"')),
+        "URI=postgresql://u:hunter@primary/quickwit?sslmode=require&pgbouncer=true",
+        "URI=hunter;OTHER=hunter",
+        "URI=hunter OTHER=hunter",
+        "URI=hunter\\",
+        "URI= 'hunter'",
+        "URI ='hunter'",
+        "URI: hunter",
+        "URI='hunter",
+        "URI='hunter\n# The node's ID",
+        "QW-URI='hunter'",
+        "postgresql://u:hunter@primary/quickwit",
+        "# Saved with only carriage returns\rURI='hunter'",
+    ],
+)
+def test_typo_is_an_error_that_names_the_line_and_no_secret(host: Host, line: str) -> None:
+    result = start(host, f"FIRST=1\n{line}\nLAST=2\n".encode())
+    assert_rejected(host, result, ", line 2: expected NAME='value'")
+
+
+@pytest.mark.parametrize("prefix", ["", "export "])
+@pytest.mark.parametrize("value", ["a$hunter", "a${hunter", "a$(hunter)", "a$(hunter", "$((hunter"])
+def test_failed_expansion_is_an_error_that_names_no_secret(
+    host: Host, prefix: str, value: str
+) -> None:
+    assert_rejected(
+        host, start(host, f'{prefix}URI="{value}"\nLAST=2\n'.encode()), ": cannot expand"
+    )
+
+
+def test_utf_16_is_an_error(host: Host) -> None:
+    assert_rejected(host, start(host, "URI='hunter'\r\n".encode("utf-16")), ", line 1:")
+
+
+@pytest.mark.parametrize(
+    ("line", "value"),
+    [
+        ("URI='a&b;c d$e#f`g\\h\"é'", 'a&b;c d$e#f`g\\h"é'),
+        ('URI="a&b;c d#e\'f\\$g\\"$%$"', "a&b;c d#e'f$g\"$%$"),
+        ("URI=postgresql://u:p%40@[::1]:5432,b/q?x=y", "postgresql://u:p%40@[::1]:5432,b/q?x=y"),
+        ("URI='it'\\''s'", "it's"),
+        ("URI=", ""),
+        ("export URI='a b'", "a b"),
+        ("\t URI=a \t", "a"),
+        ("URI=a # It's a comment; $x", "a"),
+        ("URI='a' #comment", "a"),
+        ("\n  \n  # It's a comment\n#URI='b'\nURI=a", "a"),
+        ('HOST=b\nURI="a@${HOST}/$HOST/$(echo "c")"', "a@b/b/c"),
+    ],
+)
+def test_valid_line_keeps_its_value(host: Host, line: str, value: str) -> None:
+    result = start(host, f"{line}\nLAST=2\n".encode())
+    assert (result.stdout, result.stderr) == (f"{value}|2", "logged\n")
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"URI='a'\nLAST=2",
+        b"URI='a'\r\n\r\n# Comment\r\nLAST=2\r\n",
+        b"\xef\xbb\xbfURI='a'\r\nLAST=2\r\n",
+        b"\xef\xbb\xbfexport URI='a'\nLAST=2\n",
+        b"# Latin-1: \xe9\nURI='a'\nLAST=2\n",
+    ],
+    ids=["no final newline", "CRLF", "BOM", "BOM and export", "Latin-1"],
+)
+def test_way_of_saving_makes_no_difference(host: Host, content: bytes) -> None:
+    result = start(host, content)
+    assert (result.stdout, result.stderr) == ("a|2", "logged\n")
+
+
+def test_files_in_the_units_headers_are_valid(host: Host) -> None:
+    blocks = [*header_blocks(UNIT), *header_blocks(HEARTBEAT_UNIT)]
+    files = [block.split("<<'EOF'\n")[1].split("EOF\n")[0] for block in blocks if "EOF" in block]
+    assert len(files) == 3
+    for content in ("", *files):
+        assert start(host, content.encode()).returncode == 0
