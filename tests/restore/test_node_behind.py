@@ -197,6 +197,27 @@ async def test_good_file_is_not_behind_an_old_dump_that_was_loaded_in_place(
     await assert_undecided(scenario, "as from an old dump")
 
 
+async def test_file_is_not_behind_a_database_that_was_restored_since(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Unlike `TRUNCATE`, `DELETE` leaves no trace in the header."""
+    original = scenario.original
+    uid = await original.create_index()
+    await original.publish(uid, "earlier")
+    await save_node(scenario)
+    await original.publish(uid, "later")
+    await scenario.save()
+    assert await compare_files(scenario) == BEHIND
+
+    name = present(original.standby.database.uri.database)
+    monkeypatch.setenv("QW_METASTORE_URI", original.pair.primary_uri(name))
+    await original.execute("DELETE FROM indexes")
+    await scenario.restore("--yes")
+    original.file.unlink()
+    await scenario.save()
+    await assert_undecided(scenario, "a restore wrote to the database between them")
+
+
 async def test_merges_and_retention_explain_missing_splits(scenario: Scenario) -> None:
     original = scenario.original
     uid = await original.create_index()

@@ -300,6 +300,32 @@ async def test_malformed_rows_are_reported_and_the_rest_is_restored(
     assert await scenario.published() == {"merged"}
 
 
+@pytest.mark.parametrize(
+    ("damage", "error"),
+    [
+        ("UPDATE indexes SET index_metadata_json = '{' WHERE index_id = 'broken'", "is skipped"),
+        (
+            """UPDATE splits SET split_metadata_json = '{"footer_offsets": {"end": 1}}'
+            WHERE split_id = 'broken'""",
+            "are left out",
+        ),
+    ],
+    ids=["index", "split"],
+)
+async def test_check_that_reports_an_error_does_not_call_the_file_intact(
+    scenario: Scenario, uid: IndexUid, monkeypatch: pytest.MonkeyPatch, damage: str, error: str
+) -> None:
+    await scenario.original.publish(await scenario.original.create_index("broken"), "broken")
+    await scenario.original.execute(damage)
+    await scenario.save(status=1)
+    monkeypatch.delenv("QW_METASTORE_URI")
+    _, out, err = await scenario.restore(status=1)
+    assert "error: index `broken`" in out
+    assert error in out
+    assert "intact" not in out + err
+    assert "The file is intact" in (await scenario.restore("--index=logs")).out
+
+
 async def test_cache_of_the_target_finds_restored_splits(
     scenario: Scenario, uid: IndexUid, monkeypatch: pytest.MonkeyPatch
 ) -> None:
