@@ -79,6 +79,11 @@ class WriteQueues:
         self._waiting: list[_Write] = []
         self._waiting_bytes: Counter[str] = Counter()
         self._running: Counter[str] = Counter()
+        self._request_bytes: Counter[str] = Counter()
+
+    def largest_queue_bytes(self) -> int:
+        """Return the size of the waiting and running requests of the fullest queue."""
+        return max(self._request_bytes.values(), default=0)
 
     @asynccontextmanager
     async def admit(self, call: ServerCall) -> AsyncIterator[None]:
@@ -94,6 +99,8 @@ class WriteQueues:
         """
         expires_at = time.monotonic() + _WAIT_FRACTION * _caller_timeout(call)
         write = _Write(_queue_name(call), expires_at)
+        request_bytes = Counter({write.queue: len(call.payload)})
+        self._request_bytes += request_bytes
         try:
             if self._has_slot(write.queue):
                 self._start(write)
@@ -101,6 +108,7 @@ class WriteQueues:
                 await self._wait(call, write)
             yield
         finally:
+            self._request_bytes -= request_bytes
             if write.started.is_set():
                 self._running -= Counter([write.queue])
                 self._start_waiting_writes(time.monotonic() - write.started_at)

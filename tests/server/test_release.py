@@ -60,6 +60,7 @@ def in_use(node: Node) -> set[str]:
         "running writes": service._write_queues._running,
         "waiting writes": service._write_queues._waiting,
         "waiting bytes": service._write_queues._waiting_bytes,
+        "queued requests": service._write_queues._request_bytes,
     }
     return {name for name, value in counters.items() if value}
 
@@ -97,7 +98,7 @@ async def test_calls_that_wait_for_the_database(
         ]
         reads = {"calls", "calls metric", "admission", "early headers", "request budget"}
         writes = {"large requests", "running writes", "waiting writes", "waiting bytes"}
-        await until_in_use(node, reads | writes)
+        await until_in_use(node, reads | writes | {"queued requests"})
 
         async def fail_calls() -> bool:
             await clean_database.execute(FAIL_WAITING_STATEMENTS)
