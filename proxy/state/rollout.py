@@ -74,7 +74,7 @@ def _may_peer_save(node: NodeReport) -> bool:
     node_ids = waiting - node.replicas_reporting(ProblemCode.DATABASE_DIVERGED)
     return any(
         peer.node_id in node_ids and peer.has_database and _may_share_database(node, peer)
-        for peer in (node.peers or NO_PEERS).serving_replicas
+        for peer in (*(node.peers or NO_PEERS).serving_replicas, *node.unsynced_peers)
     )
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from proxy.cache.file import cache_path, new_saved_path
 from proxy.cli.demo.processes import free_port
@@ -139,3 +141,77 @@ async def test_node_waits_for_a_peer_that_reconnects_after_it(primary, migrated_
                 relay.targets = [server]
                 await until(lambda: sees_saved_cache(new))
                 assert await probe(new) == 503
+
+
+def is_live(observer, node_id):
+    member = observer.components.membership.view.get(node_id)
+    return member is not None and member.is_live
+
+
+async def assert_stays_held(node):
+    """Probe for longer than the node takes to evaluate its state."""
+    for _ in range(8):
+        assert await probe(node) == 503
+        await asyncio.sleep(0.1)
+
+
+@pytest.fixture
+async def held(holder, primary, migrated_database):
+    async with running(local_config("new", Role.READ_REPLICA, migrated_database, primary)) as new:
+        await until(lambda: sees_saved_cache(new))
+        yield new
+
+
+@pytest.mark.parametrize("is_announced", [False, True], ids=["crash", "shutdown"])
+async def test_hold_outlasts_a_restart_of_the_only_holder(holder, held, monkeypatch, is_announced):
+    if not is_announced:
+        await holder.components.membership.close()
+    await holder.close()
+    await until(lambda: not is_live(held, "old"))
+    await assert_stays_held(held)
+    async with running(holder.config) as restarted:
+        await until(lambda: is_live(held, "old"))
+        await assert_stays_held(held)
+        (saved,) = saved_files(restarted)
+        saved.unlink()
+        monkeypatch.setattr("proxy.gossip.replica_reports.RESTART_SECONDS", 0.5)
+        await until(lambda: not held.state.holds_rollout, timeout=10)
+        assert await probe(held) == 200
+
+
+async def test_hold_ends_once_the_only_holder_is_gone(holder, held, monkeypatch):
+    monkeypatch.setattr("proxy.gossip.replica_reports.SILENCE_SECONDS", 1.0)
+    await holder.components.membership.close()
+    await until(lambda: not held.state.holds_rollout)
+    assert await probe(held) == 200
+
+
+async def test_node_that_starts_while_the_holder_is_silent_holds(
+    holder, primary, migrated_database
+):
+    await until(lambda: sees_saved_cache(primary))
+    await holder.components.membership.close()
+    await until(lambda: not is_live(primary, "old"))
+    config = local_config("new", Role.READ_REPLICA, migrated_database, primary)
+    async with running(config) as new:
+        await assert_stays_held(new)
+
+
+async def test_node_that_is_ready_before_it_has_found_its_peers_still_guards(
+    migrated_database, monkeypatch
+):
+    monkeypatch.setattr("proxy.node.state_tracker.DISCOVERY_TIMEOUT_SECONDS", 0.0)
+    port = free_port()
+    config = local_config("new", Role.READ_REPLICA, migrated_database, max_lag=None)
+    monkeypatch.setattr("proxy.upstream.primary_nodes.DISCOVERY_TIMEOUT_SECONDS", 0.0)
+    async with running(replace(config, peer_seeds=(f"127.0.0.1:{port}",)), is_ready=False) as new:
+        await until(lambda: new.state.is_ready, lambda: codes(new))
+        await asyncio.sleep(0.2)
+        config = local_config("old", Role.READ_REPLICA, migrated_database)
+        cache = cache_path(Path(config.data_dir), config.metastore_read_replica_uri)
+        saved = new_saved_path(cache, 0)
+        saved.parent.mkdir(parents=True)
+        saved.write_text("damaged")
+        async with running(replace(config, gossip_listen_port=port)):
+            await until(lambda: sees_saved_cache(new))
+            assert await probe(new) == 503

@@ -49,6 +49,11 @@ CASES = {
         {"backends": [backend("replica", "too_old", has_database=False)]},
         False,
     ),
+    "the waiting peer has paused": (
+        WAITING,
+        {"backends": [], "unsynced_peers": [backend("replica", identity="1/1").backend]},
+        True,
+    ),
     "Quickwit has moved to a physical copy": (WAITING_ELSEWHERE, {}, False),
 }
 

@@ -1,0 +1,67 @@
+"""Remembers the problems of the other replica nodes while they pause or restart.
+
+Gossip declares a silent node dead within seconds, although its cache files still exist. A rollout
+or a primary node that waits for those files never waits again once it has been released.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Final
+
+from proxy.gossip.reports import MemberReport
+from proxy.gossip.view import ClusterView
+from proxy.problems import ProblemCode
+
+# An absence of 30 seconds, and the gossip rounds until a node that has returned counts as live.
+SILENCE_SECONDS: Final = 35.0
+# How long a restarted node may take to open its files, and to report them.
+RESTART_SECONDS: Final = 5.0
+
+
+@dataclass(slots=True)
+class _Report:
+    """What one process last reported. Times are monotonic seconds.
+
+    Attributes:
+        heard_at: When the process was last known to be running.
+        replaced_at: When another process with its node ID was first seen alive.
+    """
+
+    problems: Collection[ProblemCode]
+    heard_at: float
+    replaced_at: float = math.inf
+
+    def counts(self, now: float) -> bool:
+        if self.replaced_at <= now:
+            return now - self.replaced_at < RESTART_SECONDS
+        return now - self.heard_at < SILENCE_SECONDS
+
+
+class ReplicaReports:
+    """The latest report of each process that has recently run a replica node."""
+
+    def __init__(self) -> None:
+        # By node ID and generation.
+        self._reports: dict[tuple[str, int], _Report] = {}
+
+    def update(self, view: ClusterView, now: float) -> dict[str, set[ProblemCode]]:
+        """Record the view at monotonic time `now`, and return each node's problems by its ID."""
+        for member in view.members:
+            if member.is_replica and not member.is_self:
+                heard_at = now if member.is_live else member.since
+                self._reports[member.node_id, member.generation] = _Report(
+                    MemberReport.from_keys(member.keys).problems.keys(), heard_at
+                )
+        problems: dict[str, set[ProblemCode]] = {}
+        for (node_id, generation), report in list(self._reports.items()):
+            current = view.get(node_id)
+            if current is not None and current.is_live and current.generation != generation:
+                report.replaced_at = min(report.replaced_at, now)
+            if report.counts(now):
+                problems.setdefault(node_id, set()).update(report.problems)
+            else:
+                del self._reports[node_id, generation]
+        return problems

@@ -1,0 +1,46 @@
+"""For how long the problems of a replica node count after it has fallen silent."""
+
+from __future__ import annotations
+
+import pytest
+
+from proxy.gossip.replica_reports import ReplicaReports
+from proxy.gossip.view import ClusterView, MemberStatus, MemberView
+
+STARTING = {"enabled_services": "metastore_read_replica"}
+HEALTHY = STARTING | {"metastore_proxy.problems": ""}
+SAVED = STARTING | {"metastore_proxy.problems": "cache_saved:1800000000"}
+
+
+def has_saved_cache(reports, now, status=None, keys=SAVED, generation=1):
+    """Record a view in which a node has had its status since second 100, or is not listed."""
+    members = ()
+    if status is not None:
+        members = (MemberView("replica", generation, "", status, since=100.0, keys=keys),)
+    return "cache_saved" in reports.update(ClusterView("cluster", members), now).get("replica", ())
+
+
+@pytest.mark.parametrize("status", [MemberStatus.READY, MemberStatus.NOT_READY])
+def test_live_node_counts_until_it_withdraws_the_problem(status):
+    reports = ReplicaReports()
+    assert has_saved_cache(reports, 1000, status)
+    assert not has_saved_cache(reports, 1000, status, HEALTHY)
+
+
+@pytest.mark.parametrize("status", [MemberStatus.DEAD, MemberStatus.LEFT, MemberStatus.UNKNOWN])
+def test_silent_node_counts_for_a_little_over_30_seconds(status):
+    reports = ReplicaReports()
+    assert has_saved_cache(reports, 105, status)
+    assert has_saved_cache(reports, 129, status)
+    assert has_saved_cache(reports, 134)
+    assert not has_saved_cache(reports, 136)
+
+
+@pytest.mark.parametrize("restarted_at", [102, 133])
+@pytest.mark.parametrize("keys", [{}, STARTING, HEALTHY], ids=["no keys", "no report", "report"])
+def test_restarted_node_has_a_few_seconds_to_report_the_problem_again(restarted_at, keys):
+    reports = ReplicaReports()
+    assert has_saved_cache(reports, 101, MemberStatus.DEAD)
+    for seconds, is_expected in [(0, True), (4, True), (6, False)]:
+        now = restarted_at + seconds
+        assert has_saved_cache(reports, now, MemberStatus.NOT_READY, keys, 2) is is_expected
