@@ -213,7 +213,7 @@ services:
     build:
       context: config/docker
       dockerfile_inline: |
-        FROM quickwit/quickwit:0.9.0
+        FROM quickwit/quickwit:0.9.3
         COPY --chmod=755 quickwit.yaml /quickwit/node.yaml
     pull_policy: build
     command: [run, --service, indexer]

@@ -1,5 +1,5 @@
 # Tests compatibility with an unmodified Quickwit binary from the official image. The weekly run
-# adds `latest`, which users upgrade to, and `edge`, to detect protocol and schema changes early.
+# adds the newest release, which users upgrade to, and `edge`, to detect protocol and schema changes early.
 name: Quickwit
 on:
   push:
@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tag: ${{ fromJSON(github.event_name == 'schedule' && '["0.9.3", "latest", "edge"]' || '["0.9.3"]') }}
+        tag: ${{ fromJSON(github.event_name == 'schedule' && '["0.9.3", "newest", "edge"]' || '["0.9.3"]') }}
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:
@@ -32,7 +32,12 @@ jobs:
         env:
           TAG: ${{ matrix.tag }}
         run: |
-          container=$(docker create "quickwit/quickwit:$TAG")
+          # The image tag `latest` can be older, and Quickwit's GitHub releases include other artifacts.
+          if [ "$TAG" = newest ]; then
+            tags=$(git ls-remote --tags --refs https://github.com/quickwit-oss/quickwit)
+            TAG=$(sed -nE 's|.*refs/tags/v([0-9]+[.][0-9]+[.][0-9]+)$|\1|p' <<<"$tags" | sort -V | tail -n 1)
+          fi
+          container=$(docker create "quickwit/quickwit:${TAG:?}")
           docker cp "$container:/usr/local/bin/quickwit" "$RUNNER_TEMP/quickwit"
           "$RUNNER_TEMP/quickwit" --version
           echo "QUICKWIT_BIN=$RUNNER_TEMP/quickwit" >> "$GITHUB_ENV"

@@ -21,7 +21,7 @@ jobs:
           - python: "3.14" # the image's
             postgresql: 18
           - python: "3.15"
-            postgresql: 18
+            postgresql: 19
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:

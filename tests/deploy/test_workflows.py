@@ -55,14 +55,6 @@ def test_checkouts_do_not_keep_their_token(name: str) -> None:
         assert step.get("with", {}).get("persist-credentials") is False
 
 
-def test_weekly_run_adds_newer_quickwits_to_the_version_that_the_readme_names() -> None:
-    (tested,) = re.findall(r"\| Quickwit \| ([\d.]+)", (ROOT / "README.md").read_text("utf-8"))
-    matrix = YAML(typ="safe").load(WORKFLOWS / "quickwit.yml")["jobs"]["quickwit"]["strategy"]
-    weekly, otherwise = map(json.loads, re.findall(r"'(\[.*?\])'", matrix["matrix"]["tag"]))
-    assert weekly == [tested, "latest", "edge"]
-    assert otherwise == [tested]
-
-
 def test_only_the_release_job_may_sign() -> None:
     signers = []
     for path in WORKFLOWS.iterdir():

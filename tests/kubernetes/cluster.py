@@ -16,11 +16,11 @@ from tests.support.programs import find_program
 
 CONTEXT_VARIABLE: Final = "METASTORE_PROXY_KUBE_CONTEXT"
 PROXY_IMAGE: Final = os.getenv("METASTORE_PROXY_IMAGE", "metastore-proxy:dev")
-QUICKWIT_IMAGE: Final = os.getenv("QUICKWIT_IMAGE", "quickwit/quickwit:0.9.0")
+QUICKWIT_IMAGE: Final = os.getenv("QUICKWIT_IMAGE", "quickwit/quickwit:0.9.3")
 POSTGRES_IMAGE: Final = os.getenv("POSTGRES_IMAGE", "postgres:18")
 QUICKWIT_CHART: Final = os.getenv(
     "QUICKWIT_CHART",
-    "https://github.com/quickwit-oss/helm-charts/releases/download/quickwit-0.8.7/quickwit-0.8.7.tgz",
+    "https://github.com/quickwit-oss/helm-charts/releases/download/quickwit-0.8.17/quickwit-0.8.17.tgz",
 )
 TIMEOUT_SECONDS: Final = 600
 # Equal for all pods, so that none is starved, and small enough for all to fit on two cores.

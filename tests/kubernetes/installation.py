@@ -37,7 +37,7 @@ INDEXING_COMPONENTS: Final = ("control-plane", "indexer", "janitor", "metastore"
 # On a busy machine, the default of one second restarts healthy pods.
 QUICKWIT_POD: Final = {
     **RESOURCES,
-    **{probe: {"timeoutSeconds": 10} for probe in ("livenessProbe", "readinessProbe")},
+    **{probe: {"timeoutSeconds": 10} for probe in ("startupProbe", "livenessProbe")},
 }
 FETCH_SCRIPT: Final = """
 import sys, urllib.request

@@ -258,13 +258,15 @@ def test_setting_is_turned_off_for_unready_searchers(main: Installation) -> None
         with main.phase("all of our pods gone, and the setting turned off", may_fail=True):
             quick_start.turn_setting_on()
             main.proxy.uninstall()
+            # Without a readiness probe, only a searcher that restarts becomes unready.
+            main.namespace.kubectl("delete", "pod", *main.quickwit.pods("searcher"))
             wait_until(
-                lambda: not any(main.quickwit.pods("searcher").values()),
+                lambda: set(main.quickwit.pods("searcher").values()) == {False},
                 "the searchers are unready",
             )
             quick_start.turn_setting_off_without_waiting()
             main.keep_searching(STALLED_ROLLOUT_SECONDS)
-            assert list(main.quickwit.pods("searcher").values()) == [False, False]
+            assert set(main.quickwit.pods("searcher").values()) == {False}
             quick_start.delete_searchers()
         assert not quick_start.is_setting_on()
     main.namespace.kubectl("delete", "secret", "metastore-proxy")

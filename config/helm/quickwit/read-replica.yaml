@@ -9,7 +9,7 @@
 # values" in docs/kubernetes-options.md.
 # If Quickwit's chart is a dependency of yours, nest the contents under the dependency's name or alias.
 #
-# If the chart has a read-only metastore of its own, leave it off. Searchers would use those nodes too,
+# Leave the chart's own read-only metastore, `metastore_ro`, off. Searchers would use those nodes too,
 # and they have no cache or lag check.
 searcher:
   # The copy can contain passwords, so it is kept in /dev/shm, the memory that a pod's containers share.
@@ -19,7 +19,7 @@ searcher:
   initContainers:
     - name: read-replica-config
       # Use the searchers' own image, and update the two together. The script needs only sh and awk.
-      image: quickwit/quickwit:v0.9.0
+      image: quickwit/quickwit:v0.9.3
       imagePullPolicy: IfNotPresent
       env:
         # "false" turns the setting off, whatever the shared config says.

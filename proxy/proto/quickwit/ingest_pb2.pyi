@@ -95,9 +95,9 @@ class Shard(_message.Message):
     UPDATE_TIMESTAMP_FIELD_NUMBER: _builtins.int
     source_id: _builtins.str
     ingester_id: _builtins.str
-    """Named `leader_id` in Quickwit 0.9.0."""
+    """Named `leader_id` in Quickwit 0.9."""
     follower_id: _builtins.str
-    """The ingester that holds a copy of the shard. Removed after Quickwit 0.9.0."""
+    """The ingester that holds a copy of the shard. Removed after Quickwit 0.9."""
     shard_state: Global___ShardState.ValueType
     publish_token: _builtins.str
     update_timestamp: _builtins.int
