@@ -26,9 +26,10 @@ def start(host: Host, content: bytes) -> subprocess.CompletedProcess[str]:
 
 def assert_rejected(host: Host, result: subprocess.CompletedProcess[str], detail: str) -> None:
     assert (result.returncode, result.stdout) == (2, "")
-    (message,) = result.stderr.splitlines()
+    # Bash first warns of the null bytes in UTF-16.
+    message = result.stderr.splitlines()[-1]
     assert message.startswith(f"metastore-proxy-as: {host.path(FILE)}{detail}")
-    assert "hunter" not in message
+    assert "hunter" not in result.stderr
 
 
 @pytest.mark.parametrize(
