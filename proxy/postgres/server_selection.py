@@ -193,6 +193,7 @@ class ServerSelector:
         response_timeout: Seconds after which a server counts as unresponsive. It adapts to the
             duration of the current server's last login, which takes about ten round trips.
         timelines: What all connection attempts have found, including the discarded ones.
+        has_found_standby: Whether any host was a standby when all were last compared.
     """
 
     def __init__(
@@ -211,6 +212,7 @@ class ServerSelector:
         self._on_superseded_host = on_superseded_host
         self.response_timeout = max(timeout, OVERDUE_LOGIN_SECONDS)
         self.timelines = Timelines()
+        self.has_found_standby = False
         self._meter = meter
         self._current: DatabaseServer | None = None
         self._needs_primary = needs_primary
@@ -366,6 +368,8 @@ class ServerSelector:
                 failures[host_index] = failure
         if not servers:
             raise self._combine(failures) if self._is_multi_host else failures[0]
+        if len(attempts) == len(self._host_uris):
+            self.has_found_standby = any(server.info.in_recovery for server in servers)
 
         current_index = None if self._current is None else self._current.host_index
         if current_index is not None and current_index not in attempts:

@@ -28,6 +28,7 @@ from tests.replication.support import (
     WRITER,
     monitoring,
     wait_for_lag,
+    warnings_of,
 )
 from tests.support.local import local_config, running, with_uri
 from tests.support.optional import present
@@ -110,6 +111,36 @@ async def test_node_follows_the_standbys_address_after_its_standby_is_promoted(
 
             await until(has_left, lambda: node.state.problems)
             assert "metastore-proxy-cache" in await sessions(other)
+
+
+async def test_node_says_whether_its_standby_is_behind_or_down(
+    migrated_database: ScratchDatabase,
+) -> None:
+    def reason() -> str | None:
+        return warnings_of(monitor).get(ProblemCode.STANDBY_PROMOTED)
+
+    async with monitoring(Role.METASTORE, migrated_database.primary_uri):
+        await until(lambda: migrated_database.value("SELECT count(*) FROM kv"))
+    await migrated_database.execute(BACKDATE_HEARTBEAT)
+    await migrated_database.pair.wait_caught_up()
+    async with (
+        paused_replay(migrated_database.pair),
+        monitoring(Role.METASTORE, migrated_database.primary_uri) as (_, writer),
+        Network(migrated_database.standby_uri).run() as standby,
+    ):
+        await wait_for_lag(writer, lambda lag: lag < 1)
+        uri = join_hosts(standby.uri, migrated_database.primary_uri)
+        async with monitoring(Role.READ_REPLICA, uri, meter=LagMeter(5)) as (database, monitor):
+
+            async def has_reason(expected: str) -> bool:
+                await database.connector.check_login()
+                return reason() == expected
+
+            await until(
+                lambda: has_reason("its standby is behind, and has not been promoted"), reason
+            )
+            standby.targets = [(HOST, free_port())]
+            await until(lambda: has_reason("no host in its URI responds as a standby"), reason)
 
 
 @pytest.mark.usefixtures("no_periodic_logins")

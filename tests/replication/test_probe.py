@@ -66,7 +66,8 @@ async def test_promoted_standby_falls_behind_its_former_primary(
         await until(lambda: replica.report.heartbeat_at)
         await wait_for_lag(replica, lambda lag: lag < 1)
         await dedicated_pair.promote()
-        await wait_for_warning(replica, ProblemCode.STANDBY_PROMOTED)
+        detail = await wait_for_warning(replica, ProblemCode.STANDBY_PROMOTED)
+        assert detail == "its standby has been promoted"
         await wait_for_lag(replica, lambda lag: lag > 1.5)
         assert not replica.report.is_standby
         assert (primary.report.timeline, replica.report.timeline) == (1, 2)
@@ -85,7 +86,8 @@ async def test_lag_is_measured_again_after_the_host_has_vanished(
         await wait_for_lag(replica, lambda lag: lag < 1)
         network.targets = [Network.target(migrated_database.primary_uri)]
         network.drop_connections()
-        await until(lambda: replica.report.is_promoted)
+        detail = await wait_for_warning(replica, ProblemCode.STANDBY_PROMOTED)
+        assert detail == "its standby's address now leads to a primary database"
         await wait_for_lag(replica, lambda lag: lag < 1)
 
 
