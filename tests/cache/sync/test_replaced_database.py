@@ -423,6 +423,8 @@ async def test_lagging_standby_does_not_rewind_the_cache(tmp_path: Path) -> None
             network.targets = [Network.target(lagging.uri())]
             await pair.standby.stop()
             await until_problem(cache, ProblemCode.CACHE_AHEAD_OF_STANDBY)
+            assert "Promoting this standby loses" in cache.status.problem.detail
+            assert "delete" not in cache.status.problem.detail
             assert not cache.status.is_waiting
             assert not cache.status.is_syncing
             assert await listed(cache, uid) == {"b"}
