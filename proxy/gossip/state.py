@@ -43,6 +43,7 @@ class MemberState:
         last_gc_version: The highest version of any garbage-collected tombstone.
         revision: Increases whenever `node_keys` may have changed.
         size: Estimated memory use in bytes.
+        is_truncated: Whether a limit has kept the latest writes out.
     """
 
     def __init__(self) -> None:
@@ -54,6 +55,7 @@ class MemberState:
         self.last_gc_version = 0
         self.revision = 0
         self.size = 0
+        self.is_truncated = False
 
     def set(self, key: str, value: str) -> None:
         """Write a key of a local member. Writing the current value has no effect."""
@@ -126,10 +128,12 @@ class MemberState:
                 if existing is not None:
                     size -= _record_size(existing)
                 if size > max_size or (existing is None and len(self._records) >= max_keys):
+                    self.is_truncated = True
                     return
                 self._put(record, now)
             self.max_version = record.version
         self.max_version = delta.max_version
+        self.is_truncated = False
 
     def collect_garbage(self, now: float, grace: float) -> None:
         """Drop tombstones and expiring keys that are at least `grace` seconds old."""

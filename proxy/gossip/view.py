@@ -168,6 +168,11 @@ class MemberView:
         return self.offers_replica and self.role is not Role.ROUTER and not self.is_primary
 
     @property
+    def is_indexer(self) -> bool:
+        """Whether the member is an indexer, which also holds queues of the ingest API."""
+        return "indexer" in self.services
+
+    @property
     def is_search_only(self) -> bool:
         """Whether the member is a replica node with `proxy.search_only`."""
         return self.role is Role.READ_REPLICA and Role.METASTORE.value in self.services

@@ -22,6 +22,7 @@ from proxy.metastore import (
     templates,
 )
 from proxy.metastore.index_reads import DatabaseIndexReader, IndexReader
+from proxy.metastore.ingest_queues import GapListener
 from proxy.metastore.splits import SplitTable
 from proxy.postgres import QueryRunner
 
@@ -29,7 +30,9 @@ from proxy.postgres import QueryRunner
 UnaryHandler: TypeAlias = Callable[[QueryRunner, Any], Awaitable[Message | None]]
 
 
-def build_handlers(*, max_message_size: int, redact_secrets: bool) -> dict[str, UnaryHandler]:
+def build_handlers(
+    *, max_message_size: int, redact_secrets: bool, on_gap: GapListener
+) -> dict[str, UnaryHandler]:
     """Return the handlers by RPC name. See `Metastore` for the arguments."""
 
     def with_reader(handler: Callable[[IndexReader, Any], Awaitable[Message]]) -> UnaryHandler:
@@ -60,20 +63,20 @@ def build_handlers(*, max_message_size: int, redact_secrets: bool) -> dict[str, 
         "ResetSourceCheckpoint": sources.reset_source_checkpoint,
         # Splits
         "StageSplits": splits.stage_splits,
-        "PublishSplits": publish.publish_splits,
+        "PublishSplits": partial(publish.publish_splits, on_gap=on_gap),
         "MarkSplitsForDeletion": splits.mark_splits_for_deletion,
         "DeleteSplits": splits.delete_splits,
         "UpdateSplitsDeleteOpstamp": splits.update_splits_delete_opstamp,
         "ListStaleSplits": size_limited(list_splits.list_stale_splits),
         # Metrics splits
         "StageMetricsSplits": partial(parquet_splits.stage_splits, metrics),
-        "PublishMetricsSplits": partial(parquet_splits.publish_splits, metrics),
+        "PublishMetricsSplits": partial(parquet_splits.publish_splits, metrics, on_gap=on_gap),
         "ListMetricsSplits": size_limited(partial(parquet_splits.list_splits, metrics)),
         "MarkMetricsSplitsForDeletion": partial(parquet_splits.mark_splits_for_deletion, metrics),
         "DeleteMetricsSplits": partial(parquet_splits.delete_splits, metrics),
         # Sketch splits
         "StageSketchSplits": partial(parquet_splits.stage_splits, sketches),
-        "PublishSketchSplits": partial(parquet_splits.publish_splits, sketches),
+        "PublishSketchSplits": partial(parquet_splits.publish_splits, sketches, on_gap=on_gap),
         "ListSketchSplits": size_limited(partial(parquet_splits.list_splits, sketches)),
         "MarkSketchSplitsForDeletion": partial(parquet_splits.mark_splits_for_deletion, sketches),
         "DeleteSketchSplits": partial(parquet_splits.delete_splits, sketches),

@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from proxy import errors
 from proxy.metastore.handlers import build_handlers
 from proxy.metastore.index_reads import DatabaseIndexReader, IndexBatches, IndexOperation
+from proxy.metastore.ingest_queues import GapListener
 from proxy.metastore.list_splits import DEFAULT_MAX_MESSAGE_SIZE, list_splits
 from proxy.metastore.requests import reject_unknown_fields
 from proxy.postgres import Database, QueryRunner
@@ -52,6 +53,7 @@ class Metastore:
         *,
         max_message_size: int = DEFAULT_MAX_MESSAGE_SIZE,
         redact_secrets: bool = False,
+        on_gap: GapListener = lambda *_: None,
     ) -> None:
         """Create a metastore.
 
@@ -59,12 +61,13 @@ class Metastore:
             database: The connection pool. If it is read-only, writes never reach PostgreSQL.
             max_message_size: Maximum size of a response message in bytes.
             redact_secrets: Whether reads hide the credentials in source parameters.
+            on_gap: Called when a publish shows that the database has lost an earlier one.
         """
         self.database = database
         self._max_message_size = max_message_size
         self._redact_secrets = redact_secrets
         self._handlers = build_handlers(
-            max_message_size=max_message_size, redact_secrets=redact_secrets
+            max_message_size=max_message_size, redact_secrets=redact_secrets, on_gap=on_gap
         )
 
     def check_access(self, rpc: Rpc) -> None:

@@ -13,6 +13,7 @@ import asyncpg
 from proxy import errors
 from proxy.metastore import documents
 from proxy.metastore.batches import DocumentQuery, fetch_all
+from proxy.metastore.ingest_queues import GapListener
 from proxy.metastore.parquet_documents import (
     METADATA_STRUCT_NAME,
     QUERY_STRUCT_NAME,
@@ -68,7 +69,7 @@ async def stage_splits(table: SplitTable, database: QueryRunner, request: _Stage
 
 
 async def publish_splits(
-    table: SplitTable, database: QueryRunner, request: _PublishRequest
+    table: SplitTable, database: QueryRunner, request: _PublishRequest, *, on_gap: GapListener
 ) -> None:
     """Atomically publish staged splits, mark the splits they replace, and advance a checkpoint.
 
@@ -80,7 +81,9 @@ async def publish_splits(
     """
     staged = request.staged_split_ids
     replaced = request.replaced_split_ids
-    async with publish_transaction(database, request, "parquet/publish", table=table) as counts:
+    async with publish_transaction(
+        database, request, "parquet/publish", on_gap, table=table
+    ) as counts:
         if counts["published"] != len(staged):
             raise errors.NotFound(errors.splits(staged))
         if counts["marked"] != len(replaced):

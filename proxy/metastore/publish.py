@@ -26,6 +26,7 @@ from proxy.ids import index_id_of
 from proxy.metastore import documents
 from proxy.metastore.checkpoints import STRUCT_NAME, CheckpointDelta, find_conflict, find_gaps
 from proxy.metastore.index_metadata import LockedIndex
+from proxy.metastore.ingest_queues import INGEST_SOURCE_ID, GapListener, ShardKey
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.shards import ORDERED_TOKEN
 from proxy.metastore.sources import is_replayable, is_shard_tracked
@@ -59,7 +60,9 @@ class _CheckpointUpdate(NamedTuple):
 _NO_UPDATE: Final = _CheckpointUpdate("", ())
 
 
-async def publish_splits(database: QueryRunner, request: pb.PublishSplitsRequest) -> None:
+async def publish_splits(
+    database: QueryRunner, request: pb.PublishSplitsRequest, *, on_gap: GapListener
+) -> None:
     """Publish staged splits, mark the splits they replace, and advance a checkpoint.
 
     The call is not idempotent. Errors from `publish_transaction` take precedence over those below.
@@ -68,7 +71,7 @@ async def publish_splits(database: QueryRunner, request: pb.PublishSplitsRequest
         NotFound: A split does not exist.
         FailedPrecondition: A new split is not staged, or a replaced split is not published.
     """
-    async with publish_transaction(database, request, "splits/publish") as outcome:
+    async with publish_transaction(database, request, "splits/publish", on_gap) as outcome:
         if missing := outcome["missing"]:
             raise errors.NotFound(errors.splits(missing))
         if rejected := outcome["not_staged"]:
@@ -82,7 +85,7 @@ async def publish_splits(database: QueryRunner, request: pb.PublishSplitsRequest
 
 @asynccontextmanager
 async def publish_transaction(
-    database: QueryRunner, request: PublishRequest, name: str, **fragments: str
+    database: QueryRunner, request: PublishRequest, name: str, on_gap: GapListener, **fragments: str
 ) -> AsyncIterator[asyncpg.Record]:
     """Lock the index, advance the checkpoint and update the splits, then commit on exit.
 
@@ -90,7 +93,8 @@ async def publish_transaction(
         request: A publish request for any kind of split.
         name: The statement that updates the splits. It takes the index UID, the staged IDs and the
             replaced IDs, and has a `{checkpoint_update}` placeholder.
-        **fragments: Trusted SQL for its other placeholders.
+        on_gap: Called if the delta shows that the database has lost a publish of the ingest API.
+        **fragments: Trusted SQL for the statement's other placeholders.
 
     Yields:
         The statement's result row. The caller raises an exception to roll back.
@@ -119,7 +123,7 @@ async def publish_transaction(
         if delta is None:
             update = _NO_UPDATE
         elif is_shard_tracked(index.source(delta.source_id), has_token=token is not None):
-            update = _advance_shards(index_uid, shards, delta, token)
+            update = _advance_shards(index_uid, shards, delta, token, on_gap)
         else:
             update = _advance_checkpoint(index, delta)
         sql = statement(name, checkpoint_update=update.sql, **fragments)
@@ -177,7 +181,11 @@ def _advance_checkpoint(index: LockedIndex, delta: CheckpointDelta) -> _Checkpoi
 
 
 def _advance_shards(
-    index_uid: str, shards: Sequence[_LockedShard], delta: CheckpointDelta, token: str | None
+    index_uid: str,
+    shards: Sequence[_LockedShard],
+    delta: CheckpointDelta,
+    token: str | None,
+    on_gap: GapListener,
 ) -> _CheckpointUpdate:
     if token is None:
         raise errors.InvalidArgument(
@@ -196,6 +204,11 @@ def _advance_shards(
         raise errors.InvalidArgument(conflict)
     if gaps := find_gaps(positions, delta):
         _log_gaps(index_id_of(index_uid), delta.source_id, gaps, is_rejected=False)
+        # The owner starts where its previous publish ended, whether or not this one commits.
+        if delta.source_id == INGEST_SOURCE_ID:
+            for shard_id in gaps:
+                start = delta.partitions[shard_id].start
+                on_gap(ShardKey(index_uid, shard_id), positions[shard_id], start)
     new_positions = [interval.end for interval in delta.partitions.values()]
     # Shard timestamps come from the node's clock, not the database's.
     parameters = (delta.source_id, list(delta.partitions), new_positions, time.time())

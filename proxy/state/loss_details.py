@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from enum import StrEnum, auto
+from itertools import compress, groupby
+from operator import attrgetter
 from typing import Final
 
 import msgspec
 
+from proxy.ids import MAX_IDENTIFIER_CHARS, index_id_of
+from proxy.problems import ProblemTable
+
+MAX_SHOWN_INDEXES: Final = 5
 MAX_SHOWN_SOURCES: Final = 3
 INFLATION_WARNING: Final = (
-    "this count was made late, so it can include splits that Quickwit has since replaced and "
-    "deleted. Before you resend documents, compare it with any earlier count in the log"
+    "this late count can include splits that were merged, so prefer any earlier one in the log"
 )
+_COLUMNS: Final = ("index", "lost documents", "timestamps from", "before", "sources", "note")
 _UNIX_EPOCH: Final = datetime(1970, 1, 1)  # noqa: DTZ001
 
 
@@ -34,10 +40,6 @@ class TimeRange(msgspec.Struct, frozen=True):
 
     start: int
     end: int
-
-    def describe(self, name: str) -> str:
-        """Return the range as an inequality, which leaves no doubt about its ends."""
-        return f"{format_timestamp(self.start)} <= {name} < {format_timestamp(self.end)}"
 
 
 class MissingSplits(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,37 +67,6 @@ class MissingSplits(msgspec.Struct, frozen=True, kw_only=True):
     untimed_splits: int = 0
     published: TimeRange | None = None
 
-    def describe(self) -> str:
-        """Return one line for the status. The sources come last, where a long line is cut."""
-        subject = f"index `{self.index_uid}`"
-        if self.index_state is IndexState.MISSING:
-            subject += " is missing, and"
-        elif self.index_state is IndexState.RECREATED:
-            subject += " has been replaced by a new index of that name, and"
-        return f"{subject} {'; '.join(self._clauses())}"
-
-    def _clauses(self) -> Iterator[str]:
-        size = f"{self.documents:,} document(s) in {self.splits:,} split(s)"
-        if self.is_certain:
-            yield f"has lost {size}"
-        else:
-            yield f"may have lost some of {size} that may have replaced others"
-        if self.timestamps is not None:
-            yield self.timestamps.describe("timestamp")
-        if self.untimed_splits:
-            clause = f"{self.untimed_splits:,} split(s) have no timestamps"
-            if self.published is not None:
-                published = self.published.describe("publish time")
-                clause += f", and {published}, but their documents arrived earlier"
-            yield clause
-        if self.unreadable_splits:
-            yield f"the count omits {self.unreadable_splits:,} split(s) with malformed metadata"
-        if self.sources:
-            clause = "from " + ", ".join(f"`{name}`" for name in self.sources[:MAX_SHOWN_SOURCES])
-            if len(self.sources) > MAX_SHOWN_SOURCES:
-                clause += " and other sources"
-            yield clause
-
 
 class LossDetails(msgspec.Struct, frozen=True):
     """The part of a count that the status shows below its totals.
@@ -110,14 +81,62 @@ class LossDetails(msgspec.Struct, frozen=True):
     other_indexes: int = 0
     may_be_inflated: bool = False
 
-    def lines(self) -> Iterator[str]:
-        """Yield the lines for the status."""
-        if self.may_be_inflated:
-            yield INFLATION_WARNING
-        for splits in self.worst:
-            yield splits.describe()
+    def to_table(self) -> ProblemTable | None:
+        """Return one row per index, without any column that is empty."""
+        by_index = groupby(self.worst, attrgetter("index_uid"))
+        rows = [
+            _to_row(list(entries), may_be_inflated=self.may_be_inflated) for _, entries in by_index
+        ]
+        if not rows:
+            return None
+        notes = []
         if self.other_indexes:
-            yield f"{self.other_indexes:,} more index(es) are affected, and the log lists them all"
+            notes.append(describe_other_indexes(self.other_indexes))
+        if self.may_be_inflated:
+            notes.append(INFLATION_WARNING)
+        is_used = [any(cells) for cells in zip(*rows, strict=True)]
+        columns, *shown = (tuple(compress(row, is_used)) for row in (_COLUMNS, *rows))
+        return ProblemTable(columns, tuple(shown), tuple(notes))
+
+
+def describe_other_indexes(count: int) -> str:
+    """Return the note for a table that has only the worst indexes."""
+    return f"and {count:,} more index(es), which the log lists"
+
+
+def _to_row(entries: Sequence[MissingSplits], *, may_be_inflated: bool) -> tuple[str, ...]:
+    """Combine the certain and the possible loss of one index."""
+    least = sum(entry.documents for entry in entries if entry.is_certain and not may_be_inflated)
+    most = sum(entry.documents for entry in entries)
+    documents = f"{most:,}" if least == most else f"{least:,} to {most:,}"
+    timestamps = _format_span([entry.timestamps for entry in entries])
+    names = sorted({name for entry in entries for name in entry.sources})
+    sources = [name[:MAX_IDENTIFIER_CHARS] for name in names[:MAX_SHOWN_SOURCES]]
+    if len(names) > MAX_SHOWN_SOURCES:
+        sources.append("...")
+    index_id = index_id_of(entries[0].index_uid)
+    return index_id, documents, *timestamps, ", ".join(sources), "; ".join(_remarks(entries))
+
+
+def _remarks(entries: Sequence[MissingSplits]) -> Iterator[str]:
+    if entries[0].index_state is not IndexState.PRESENT:
+        yield f"index {entries[0].index_state}"
+    if untimed := sum(entry.untimed_splits for entry in entries):
+        start, end = _format_span([entry.published for entry in entries])
+        published = f", published from {start} to {end}" if start else ""
+        yield f"{untimed:,} split(s) without timestamps{published}"
+    if unreadable := sum(entry.unreadable_splits for entry in entries):
+        yield f"omits {unreadable:,} malformed split(s)"
+
+
+def _format_span(ranges: Sequence[TimeRange | None]) -> tuple[str, str]:
+    """Return the start and the end of a range that covers the others, or two empty strings."""
+    known = [item for item in ranges if item is not None]
+    if not known:
+        return "", ""
+    start = min(item.start for item in known)
+    end = max(item.end for item in known)
+    return format_timestamp(start), format_timestamp(end)
 
 
 def format_timestamp(seconds: int) -> str:

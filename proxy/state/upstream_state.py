@@ -60,7 +60,7 @@ class UpstreamState:
         problems = [database.problem, self.staleness, *warnings, self.report.check_warning]
         if cache is not None:
             problems += [cache.problem, cache.size_warning]
-            problems += [problem for saved in cache.saved for problem in saved.problems]
+            problems += [saved.problem for saved in cache.saved]
         return [
             problem.of_database(self.report.name) for problem in problems if problem is not None
         ]

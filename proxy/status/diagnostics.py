@@ -217,11 +217,12 @@ def _describe_group(code: ProblemCode, group: Sequence[_Occurrence], status: Sta
         nodes_are="1 node is" if len(names) == 1 else f"{len(names)} nodes are",
         scope=_database_scope(group) or _scope(names, status),
     )
-    details = [
-        f"{occurrence.node.name}: {occurrence.problem.detail}"
-        for occurrence in group
-        if occurrence.problem.detail
-    ]
+    described = [occurrence for occurrence in group if occurrence.problem.detail]
+    # The operator needs the path of every saved cache.
+    if code is not ProblemCode.CACHE_SAVED:
+        described = described[:_MAX_DETAILS]
+    details = [f"{item.node.name}: {item.problem.detail}" for item in described]
+    tables = [item.problem.table for item in described]
 
     can_block_writes = any(occurrence.can_block_writes for occurrence in group)
     breaks_writes = can_block_writes and write_impact(status).is_failing
@@ -230,10 +231,7 @@ def _describe_group(code: ProblemCode, group: Sequence[_Occurrence], status: Sta
     severity = cause.severity
     if (breaks_writes or breaks_searches) and not is_starting:
         severity = Severity.ERROR
-    # Each saved cache has a few lines, and the operator needs the path of every file.
-    if code is not ProblemCode.CACHE_SAVED:
-        details = details[:_MAX_DETAILS]
-    return Diagnostic(code, severity, since, title, cause.advice, names, details)
+    return Diagnostic(code, severity, since, title, cause.advice, names, details, tables)
 
 
 def _database_scope(group: Sequence[_Occurrence]) -> str:

@@ -10,7 +10,7 @@ from enum import StrEnum, auto
 
 import msgspec
 
-from proxy.problems import ProblemCode
+from proxy.problems import ProblemCode, ProblemTable
 from proxy.roles import Role
 from proxy.state.cache_status import CacheState
 from proxy.state.database_report import DatabaseConnection
@@ -57,6 +57,7 @@ class NodeProblem(msgspec.Struct, frozen=True):
     since: float
     detail: str | None = None
     database: str | None = None
+    table: ProblemTable | None = None
 
 
 class NodeStatus(msgspec.Struct, frozen=True):
@@ -119,6 +120,7 @@ class Diagnostic(msgspec.Struct, frozen=True):
         advice: What to check or change.
         nodes: The names of the affected nodes.
         details: Error messages and measurements, each prefixed with a node name.
+        tables: For each of the details, the table that goes below it, or null.
     """
 
     code: ProblemCode
@@ -128,6 +130,7 @@ class Diagnostic(msgspec.Struct, frozen=True):
     advice: str
     nodes: Sequence[str] = ()
     details: Sequence[str] = ()
+    tables: Sequence[ProblemTable | None] = ()
 
 
 class CacheSummary(msgspec.Struct, frozen=True):

@@ -267,7 +267,9 @@ class StatusReporter:
         if len(detail) > MAX_DETAIL_LENGTH:
             detail = f"{detail[:MAX_DETAIL_LENGTH]}..."
         detail = "".join(character if character.isprintable() else " " for character in detail)
-        return NodeProblem(problem.code, since, detail or None, problem.database or None)
+        return NodeProblem(
+            problem.code, since, detail or None, problem.database or None, problem.table
+        )
 
 
 def _current_connection(report: DatabaseReport) -> DatabaseConnection | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
-from itertools import chain
+from itertools import chain, zip_longest
 from typing import Final
 
 from proxy.escaping import escape_controls
@@ -91,8 +91,11 @@ def _overview_lines(status: Status) -> Iterator[str]:
         yield f"{severity}: {diagnostic.text} ({diagnostic.code}, for {duration})"
         if diagnostic.nodes:
             yield f"  affected: {', '.join(diagnostic.nodes)}"
-        for detail in diagnostic.details:
+        for detail, table in zip_longest(diagnostic.details, diagnostic.tables):
             yield f"  {detail}"
+            if table is not None:
+                for line in (*format_table([table.columns, *table.rows]), *table.notes):
+                    yield f"    {line}"
         yield f"  -> {diagnostic.advice}"
     if not status.diagnostics:
         yield "No problems detected."

@@ -10,9 +10,11 @@ from typing import Final
 
 import msgspec
 
+from proxy.ids import index_id_of
 from proxy.state.cache_status import DataLoss
 from proxy.state.loss_details import (
     INFLATION_WARNING,
+    MAX_SHOWN_INDEXES,
     IndexState,
     LossDetails,
     MissingSplits,
@@ -21,7 +23,6 @@ from proxy.state.loss_details import (
 )
 from proxy.telemetry.log_queue import wait_for_room
 
-MAX_SHOWN_INDEXES: Final = 5
 # Keeps the memory of a count, and the length of a log line, independent of the number of splits.
 MAX_SOURCES_PER_INDEX: Final = 50
 
@@ -52,17 +53,23 @@ class SplitGroup(msgspec.Struct, array_like=True, gc=False):
 
 
 class LossCount:
-    """One count of what a database lacks. Its size depends only on the number of indexes."""
+    """One count of what a database lacks. Its size depends only on the number of indexes.
+
+    Attributes:
+        may_be_inflated: Whether the janitor may have deleted splits that were never lost, in which
+            case no loss is certain.
+    """
 
     def __init__(self, missing_indexes: Collection[str], database_indexes: Iterable[str]) -> None:
         """Start a count, given the UIDs of the indexes that the database lacks, and that it has."""
+        self.may_be_inflated = False
         self._started_at = datetime.now(UTC)
         self._missing_index_count = len(missing_indexes)
         # By index UID, and then by whether the loss is certain.
         self._indexes: dict[str, dict[bool, MissingSplits]] = {}
-        index_ids = set(map(_index_id, database_indexes))
+        index_ids = set(map(index_id_of, database_indexes))
         for uid in missing_indexes:
-            state = IndexState.RECREATED if _index_id(uid) in index_ids else IndexState.MISSING
+            state = IndexState.RECREATED if index_id_of(uid) in index_ids else IndexState.MISSING
             empty = MissingSplits(index_uid=uid, index_state=state, is_certain=True)
             self._indexes[uid] = {True: empty}
 
@@ -80,34 +87,36 @@ class LossCount:
     def totals(self) -> DataLoss:
         """The sums over all indexes."""
         entries = [entry for index in self._indexes.values() for entry in index.values()]
+        uncertain = [entry for entry in entries if self.may_be_inflated or not entry.is_certain]
         return DataLoss(
             indexes=self._missing_index_count,
             splits=sum(entry.splits for entry in entries),
             documents=sum(entry.documents for entry in entries),
-            uncertain_documents=sum(entry.documents for entry in entries if not entry.is_certain),
+            uncertain_documents=sum(entry.documents for entry in uncertain),
         )
 
-    def details(self, *, may_be_inflated: bool) -> LossDetails:
+    @property
+    def details(self) -> LossDetails:
         """Return the part that fits into the status."""
         shown = self._worst_first()[:MAX_SHOWN_INDEXES]
         worst = tuple(self._entries(shown))
-        return LossDetails(worst, len(self._indexes) - len(shown), may_be_inflated)
+        return LossDetails(worst, len(self._indexes) - len(shown), self.may_be_inflated)
 
-    async def write_to_log(self, path: Path, *, may_be_inflated: bool) -> None:
+    async def write_to_log(self, path: Path) -> None:
         """Log the totals and then every index, no faster than the log is read."""
         # The time also keeps the lines of a recount from being suppressed as repeats.
         common = {"path": str(path), "counted_at": self._started_at.isoformat()}
         totals = {"affected_indexes": len(self._indexes), "loss": self.totals.describe()}
-        if may_be_inflated:
+        if self.may_be_inflated:
             totals["warning"] = INFLATION_WARNING
         await wait_for_room()
         log.error("counted what the database lacks of a saved cache", extra=totals | common)
         for entry in self._entries(self._worst_first()):
             fields = _log_fields(entry) | common
-            if may_be_inflated:
+            if self.may_be_inflated:
                 fields["may_be_inflated"] = True
             await wait_for_room()
-            if entry.is_certain:
+            if entry.is_certain and not self.may_be_inflated:
                 log.error("an index has lost documents", extra=fields)
             else:
                 log.error("an index may have lost documents", extra=fields)
@@ -128,10 +137,6 @@ class LossCount:
             for is_certain in (True, False):
                 if (entry := self._indexes[uid].get(is_certain)) is not None:
                     yield entry
-
-
-def _index_id(index_uid: str) -> str:
-    return index_uid.partition(":")[0]
 
 
 def _add_group(before: MissingSplits, group: SplitGroup) -> MissingSplits:

@@ -203,6 +203,12 @@ function banner(level, title, ...paragraphs) {
 
 // Diagnostics
 
+function detailBlock(detail, data) {
+  const line = element("p", "small muted", ...richText(detail));
+  if (!data) return [line];
+  return [line, element("div", "scrollable", table(data.columns, data.rows)), ...data.notes.map(note)];
+}
+
 function diagnosticBanner(diagnostic, now) {
   const severity = diagnostic.severity === "error" ? "Error" : "Warning";
   const context = [`${severity} for ${formatDuration(now - diagnostic.since)}`];
@@ -212,7 +218,7 @@ function diagnosticBanner(diagnostic, now) {
     diagnostic.text,
     element("p", "", ...richText(diagnostic.advice)),
     element("p", "small muted", element("code", "", diagnostic.code), ` · ${context.join(" · ")}`),
-    ...diagnostic.details.map((detail) => element("p", "small muted", ...richText(detail))),
+    ...diagnostic.details.flatMap((detail, index) => detailBlock(detail, diagnostic.tables[index])),
   );
 }
 

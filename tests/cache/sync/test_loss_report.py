@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 import logging
 import os
+import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from operator import itemgetter
 from typing import Any, BinaryIO
 
 import aiohttp
@@ -17,8 +20,9 @@ from msgspec.structs import replace
 from proxy.cache import Cache
 from proxy.cache.sync import inventory
 from proxy.cache.sync.source import SyncSource
-from proxy.proto.quickwit.common_pb2 import IndexUid
+from proxy.problems import ProblemTable
 from proxy.roles import Role
+from proxy.routing.freshness import Freshness, LagSource
 from proxy.telemetry import log_queue
 from proxy.telemetry.logs import configure_logs
 from tests.cache.support import CacheHarness, ShiftedClock
@@ -29,7 +33,7 @@ from tests.support.waiting import until
 
 # 2023-11-14T22:13:20Z
 T = 1_700_000_000
-LATE = "this count was made late"
+LATE = "this late count"
 TOTALS = "counted what the database lacks of a saved cache"
 CERTAIN = "an index has lost documents"
 UNCERTAIN = "an index may have lost documents"
@@ -50,8 +54,14 @@ async def lose(harness: CacheHarness, sql: str = "TRUNCATE splits") -> None:
     await harness.pair.wait_caught_up()
 
 
-def status_lines(cache: Cache) -> list[str]:
-    return [problem.detail for saved in cache.status.saved for problem in saved.problems]
+def status_table(cache: Cache) -> ProblemTable:
+    (saved,) = cache.status.saved
+    return saved.problem.table
+
+
+def status_rows(cache: Cache) -> list[dict[str, str]]:
+    table = status_table(cache)
+    return [dict(zip(table.columns, row, strict=True)) for row in table.rows]
 
 
 @asynccontextmanager
@@ -61,19 +71,19 @@ async def counting_cache(harness: CacheHarness, **options: Any) -> AsyncIterator
         yield cache
 
 
-async def details(harness: CacheHarness, **options: Any) -> list[str]:
-    """Run a cache, and return the lines of its status that follow the totals."""
+async def details(harness: CacheHarness, **options: Any) -> list[dict[str, str]]:
+    """Run a cache, and return the rows of its status."""
     async with counting_cache(harness, **options) as cache:
-        return status_lines(cache)[1:]
+        return status_rows(cache)
 
 
-def index(uid: IndexUid) -> str:
-    return f"index `{uid_text(uid)}`"
+def logged(caplog: pytest.LogCaptureFixture, message: str) -> list[dict[str, Any]]:
+    return [vars(record) for record in caplog.records if record.msg == message]
 
 
 @pytest.mark.parametrize("page_rows", [1, 2000])
 async def test_lost_splits_are_kept_apart_from_merged_and_surviving_ones(
-    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch, page_rows: int
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch, page_rows: int, caplog
 ) -> None:
     monkeypatch.setattr(inventory, "PAGE_ROWS", page_rows)
     uid = await harness.create_index()
@@ -84,16 +94,21 @@ async def test_lost_splits_are_kept_apart_from_merged_and_surviving_ones(
     await harness.publish(uid, "d", num_docs=50, time_range=seconds(T, T + 1), delete_opstamp=3)
     await harness.publish(await harness.create_index("intact"), "kept")
     await lose(harness, "DELETE FROM splits WHERE split_id <> 'kept'")
-    assert await details(harness) == [
-        (
-            f"{index(uid)} has lost 3 document(s) in 2 split(s); "
-            "2023-11-14T22:13:20Z <= timestamp < 2023-11-14T22:13:30Z; from `api`, `kafka`"
-        ),
-        (
-            f"{index(uid)} may have lost some of 90 document(s) in 2 split(s) that may have "
-            "replaced others; 2023-11-14T22:13:00Z <= timestamp < 2023-11-14T22:13:22Z; "
-            "from `source`"
-        ),
+    async with counting_cache(harness) as cache:
+        assert status_rows(cache) == [
+            {
+                "index": "logs",
+                "lost documents": "3 to 93",
+                "timestamps from": "2023-11-14T22:13:00Z",
+                "before": "2023-11-14T22:13:30Z",
+                "sources": "api, kafka, source",
+            }
+        ]
+        await until(lambda: logged(caplog, UNCERTAIN))
+    fields = itemgetter("documents", "splits", "timestamps_from", "timestamps_before", "sources")
+    assert [fields(line) for line in logged(caplog, CERTAIN) + logged(caplog, UNCERTAIN)] == [
+        (3, 2, "2023-11-14T22:13:20Z", "2023-11-14T22:13:30Z", "api,kafka"),
+        (90, 2, "2023-11-14T22:13:00Z", "2023-11-14T22:13:22Z", "source"),
     ]
 
 
@@ -110,8 +125,8 @@ async def test_only_a_split_that_the_database_has_published_counts_as_kept(
         "UPDATE splits SET split_state = 'MarkedForDeletion';"
         "UPDATE splits SET split_state = 'Staged' WHERE split_id = 'staged'",
     )
-    (line,) = await details(harness)
-    assert "has lost 7 document(s) in 3 split(s)" in line
+    (row,) = await details(harness)
+    assert row["lost documents"] == "7"
 
 
 async def test_splits_of_one_second_are_looked_up_in_pages(
@@ -129,25 +144,25 @@ async def test_splits_of_one_second_are_looked_up_in_pages(
     monkeypatch.setattr(inventory, "PAGE_ROWS", 2)
     await harness.publish(await harness.create_index(), *"abcde")
     await lose(harness, "DELETE FROM splits WHERE split_id = 'a'")
-    (line,) = await details(harness)
-    assert "has lost 10 document(s) in 1 split(s)" in line
+    (row,) = await details(harness)
+    assert row["lost documents"] == "10"
     assert max(sizes) == 2
 
 
 async def test_ranges_cover_unusual_timestamps(harness: CacheHarness) -> None:
     cases = [
         # Quickwit records both -0.5 and 0.5 as 0.
-        (seconds(0, 0), "1969-12-31T23:59:59Z <= timestamp < 1970-01-01T00:00:01Z"),
-        (seconds(-10, -5), "1969-12-31T23:59:49Z <= timestamp < 1969-12-31T23:59:56Z"),
-        (seconds(1, 253_402_300_799), "1970-01-01T00:00:01Z <= timestamp < 253402300800"),
-        (seconds(-(2**63), 2**63 - 1), "-9223372036854775809 <= timestamp < 9223372036854775808"),
-        (seconds(T + 1, T), "2023-11-14T22:13:20Z <= timestamp < 2023-11-14T22:13:22Z"),
+        (seconds(0, 0), ("1969-12-31T23:59:59Z", "1970-01-01T00:00:01Z")),
+        (seconds(-10, -5), ("1969-12-31T23:59:49Z", "1969-12-31T23:59:56Z")),
+        (seconds(1, 253_402_300_799), ("1970-01-01T00:00:01Z", "253402300800")),
+        (seconds(-(2**63), 2**63 - 1), ("-9223372036854775809", "9223372036854775808")),
+        (seconds(T + 1, T), ("2023-11-14T22:13:20Z", "2023-11-14T22:13:22Z")),
     ]
     for number, (time_range, _) in enumerate(cases):
         uid = await harness.create_index(f"index-{number}")
         await harness.publish(uid, "a", time_range=time_range)
     await lose(harness)
-    ranges = [line.split("; ")[1] for line in await details(harness)]
+    ranges = [(row["timestamps from"], row["before"]) for row in await details(harness)]
     assert ranges == [expected for _, expected in cases]
 
 
@@ -159,15 +174,14 @@ async def test_split_without_timestamps_is_reported_with_its_publish_time(
     await harness.execute("UPDATE splits SET publish_timestamp = '2020-02-03 04:05:06.7'")
     await harness.publish(uid, "timed", time_range=seconds(T, T))
     await lose(harness)
-    (line,) = await details(harness)
-    assert line.split("; ")[1:3] == [
-        "2023-11-14T22:13:20Z <= timestamp < 2023-11-14T22:13:21Z",
-        (
-            "1 split(s) have no timestamps, and "
-            "2020-02-03T04:05:06Z <= publish time < 2020-02-03T04:05:07Z, "
-            "but their documents arrived earlier"
-        ),
-    ]
+    (row,) = await details(harness)
+    assert (row["timestamps from"], row["before"]) == (
+        "2023-11-14T22:13:20Z",
+        "2023-11-14T22:13:21Z",
+    )
+    assert row["note"] == (
+        "1 split(s) without timestamps, published from 2020-02-03T04:05:06Z to 2020-02-03T04:05:07Z"
+    )
 
 
 @pytest.mark.parametrize(
@@ -185,34 +199,35 @@ async def test_malformed_split_is_reported_with_its_range(
     await harness.publish(uid, "a", time_range=seconds(T, T))
     await harness.execute(f"UPDATE splits SET split_metadata_json = {document}")
     await lose(harness)
-    (line,) = await details(harness)
-    assert "2023-11-14T22:13:20Z <= timestamp < 2023-11-14T22:13:21Z" in line
-    assert "the count omits 1 split(s) with malformed metadata" in line
+    (row,) = await details(harness)
+    assert (row["timestamps from"], row["before"]) == (
+        "2023-11-14T22:13:20Z",
+        "2023-11-14T22:13:21Z",
+    )
+    assert row["note"] == "omits 1 malformed split(s)"
 
 
 async def test_absurd_counts_and_sources_do_not_prevent_the_report(harness: CacheHarness) -> None:
     uid = await harness.create_index()
     await harness.publish(uid, "a", "b", num_docs=2**63 - 1, source_id="é" * 5000)
     await lose(harness)
-    (line,) = await details(harness)
-    assert "in 2 split(s)" in line
-    assert len(line) < 1000
+    (row,) = await details(harness)
+    assert row["lost documents"] != "0"
+    assert len("".join(row.values())) < 1000
 
 
 async def test_all_splits_of_a_missing_index_are_certainly_lost(harness: CacheHarness) -> None:
     gone = await harness.create_index("gone")
     recreated = await harness.create_index("later")
-    empty = await harness.create_index("empty")
+    await harness.create_index("empty")
     await harness.publish(gone, "a", num_docs=2, num_merge_ops=1)
     await harness.publish(recreated, "b", num_docs=1)
     await lose(harness, "TRUNCATE indexes CASCADE")
-    assert [line.split("; ")[0] for line in await details(harness)] == [
-        f"{index(gone)} is missing, and has lost 2 document(s) in 1 split(s)",
-        (
-            f"{index(recreated)} has been replaced by a new index of that name, and has lost "
-            "1 document(s) in 1 split(s)"
-        ),
-        f"{index(empty)} is missing, and has lost 0 document(s) in 0 split(s)",
+    rows = await details(harness)
+    assert [(row["index"], row["lost documents"], row["note"].split("; ")[0]) for row in rows] == [
+        ("gone", "2", "index missing"),
+        ("later", "1", "index recreated"),
+        ("empty", "0", "index missing"),
     ]
 
 
@@ -228,23 +243,43 @@ async def test_count_after_the_janitors_cleanup_is_marked(
         await harness.write("DeleteSplits", index_uid=uid, split_ids=["kept"])
         # Several checks pass.
         await asyncio.sleep(0.7)
-        _, line = status_lines(cache)
-        assert "has lost 1 document(s)" in line
+        assert [row["lost documents"] for row in status_rows(cache)] == ["1"]
+        assert not status_table(cache).notes
     async with counting_cache(harness) as cache:
-        _, warning, line = status_lines(cache)
-        assert warning.startswith(LATE)
-        assert "has lost 101 document(s)" in line
-        await until(lambda: caplog.messages.count(CERTAIN) == 2)
-    first, second = (vars(record) for record in caplog.records if record.msg == CERTAIN)
+        assert [row["lost documents"] for row in status_rows(cache)] == ["0 to 101"]
+        assert status_table(cache).notes[0].startswith(LATE)
+        (second,) = await until(lambda: logged(caplog, UNCERTAIN))
+    (first,) = logged(caplog, CERTAIN)
     assert (first["documents"], first.get("may_be_inflated")) == (1, None)
     assert (second["documents"], second.get("may_be_inflated")) == (101, True)
 
 
-async def test_first_count_of_an_old_cache_is_marked(harness: CacheHarness) -> None:
+async def test_first_count_of_an_old_cache_is_uncertain(harness: CacheHarness) -> None:
     await harness.publish(await harness.create_index(), "a")
     await lose(harness)
-    warning, _ = await details(harness, clock=ShiftedClock(3600))
-    assert warning.startswith(LATE)
+    (row,) = await details(harness, clock=ShiftedClock(3600))
+    assert row["lost documents"] == "0 to 10"
+
+
+@pytest.mark.parametrize(("lag", "expected"), [(1200, "10"), (2400, "0 to 10")])
+async def test_count_is_uncertain_if_the_standby_had_stalled_for_long(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch, lag: float, expected: str
+) -> None:
+    """The cache has just synced, but the janitor has since deleted splits that were merged."""
+    read = harness.meter.read
+
+    async def read_stalled(connection: Any) -> Any:
+        freshness = Freshness(time.monotonic() - lag, LagSource.HEARTBEAT)
+        return dataclasses.replace(await read(connection), freshness=freshness)
+
+    await harness.publish(await harness.create_index(), "a")
+    await harness.pair.wait_caught_up()
+    with monkeypatch.context() as stalled:
+        stalled.setattr(harness.meter, "read", read_stalled)
+        stalled.setattr(harness, "sync", lambda cache: until(lambda: cache.status.has_synced))
+        await lose(harness)
+    (row,) = await details(harness)
+    assert row["lost documents"] == expected
 
 
 @contextmanager
@@ -284,10 +319,11 @@ async def test_status_has_the_worst_indexes_and_a_slow_log_has_all(
     await lose(harness)
     with log_in_pipe() as pipe:
         async with counting_cache(harness) as cache, asyncio.timeout(20):
-            _, *worst, rest = status_lines(cache)
-            assert [line.split(" has")[0] for line in worst] == [index(uid) for uid in uids[:5]]
-            assert worst[0].endswith("from `source`, `source-00`, `source-01` and other sources")
-            assert rest == "15 more index(es) are affected, and the log lists them all"
+            worst = status_rows(cache)
+            assert [row["index"] for row in worst] == [uid.index_id for uid in uids[:5]]
+            assert worst[0]["sources"] == "source, source-00, source-01, ..."
+            assert status_table(cache).notes == ("and 15 more index(es), which the log lists",)
+            assert "71 split(s) with 2,320 document(s)" in cache.status.saved[0].problem.detail
             # The log stays blocked for a while.
             await asyncio.sleep(0.2)
             lines = await asyncio.to_thread(read_count, pipe)
@@ -308,7 +344,7 @@ async def test_status_has_the_worst_indexes_and_a_slow_log_has_all(
             assert [line["index_uid"] for line in lines] == [uid_text(uid) for uid in uids[:-1]]
 
 
-async def test_node_shows_every_line_as_text(
+async def test_node_shows_a_table_as_text(
     harness: CacheHarness, migrated_database: ScratchDatabase
 ) -> None:
     for number in range(6):
@@ -321,15 +357,20 @@ async def test_node_shows_every_line_as_text(
         data_dir=str(harness.options.data_dir),
     )
 
-    async def read_details() -> list[str] | None:
-        url = f"http://127.0.0.1:{node.http.port}/status.json"
+    async def read_lines() -> list[str] | None:
+        url = f"http://127.0.0.1:{node.http.port}/status.txt"
         async with aiohttp.request("GET", url) as response:
-            diagnostics = (await response.json())["diagnostics"]
-        found = (item["details"] for item in diagnostics if item["code"] == "cache_saved")
-        return next((lines for lines in found if len(lines) > 1), None)
+            text = await response.text()
+        return text.splitlines() if "lost documents" in text else None
 
     async with running(config) as node:
-        lines = await until(read_details)
-    assert len(lines) == 12
-    assert lines[1].endswith("from `x ERROR:  [2J`")
-    assert lines[-1] == "replica: 1 more index(es) are affected, and the log lists them all"
+        lines = await until(read_lines)
+    start = next(number for number, line in enumerate(lines) if "lost documents" in line)
+    header, *rows, rest, advice = lines[start : start + 8]
+    assert header.split()[:4] == ["index", "lost", "documents", "sources"]
+    assert [row.split()[0] for row in rows] == [f"index-{number}" for number in range(5)]
+    assert r"source, x\nERROR: \u001b[2J" in rows[0]
+    assert rest == "    and 1 more index(es), which the log lists"
+    assert advice.startswith("  -> Run `cache save`")
+    assert len(advice) < 150
+    assert "pod" not in advice

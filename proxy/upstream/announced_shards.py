@@ -1,0 +1,71 @@
+"""What indexers announce through gossip about the queues of the ingest API."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
+
+from proxy.gossip import Membership
+from proxy.gossip.messages import DELETED, KeyRecord
+from proxy.ids import ULID_PATTERN
+from proxy.metastore.checkpoints import position_order
+from proxy.metastore.ingest_queues import INGEST_SOURCE_ID, ShardKey
+
+# A primary node would reject a whole request for one malformed UID.
+_INDEX_UID: Final = r"[\w.-]{1,255}:" + ULID_PATTERN.removeprefix("^").removesuffix(r"\Z")
+_SOURCE: Final = f"({_INDEX_UID}):{INGEST_SOURCE_ID}"
+# The value lists `SHARD_ID:STATE:...`. See `local_shards.rs` in `quickwit-ingest`.
+_SHARDS_KEY: Final = re.compile(rf"ingester\.primary_shards:{_SOURCE}", re.ASCII)
+# The value is a position. See `shard_positions.rs` in `quickwit-indexing`.
+_POSITION_KEY: Final = re.compile(rf"indexer\.shard_positions:{_SOURCE}:([\w-]+)", re.ASCII)
+_SHARD_LIST: Final = msgspec.json.Decoder(list[str])
+# Searches share the event loop, and their threads need the interpreter's lock.
+_KEYS_PER_STEP: Final = 250
+_STEP_INTERVAL_SECONDS: Final = 0.002
+
+
+@dataclass(slots=True)
+class AnnouncedShards:
+    """The announcements of all live indexers.
+
+    Attributes:
+        queues: The shards whose documents they hold.
+        positions: How far each shard has been published. An indexer announces a position after
+            the commit, and gossip keeps it for a while after the shard is gone.
+    """
+
+    queues: set[ShardKey] = field(default_factory=set)
+    positions: dict[ShardKey, str] = field(default_factory=dict)
+
+    def add(self, record: KeyRecord, *, is_current: bool) -> None:
+        """Add a key, unless it is another kind or malformed."""
+        if record.status == DELETED:
+            return
+        if match := _POSITION_KEY.fullmatch(record.key):
+            shard = ShardKey(*match.groups())
+            earlier = self.positions.get(shard, "")
+            self.positions[shard] = max(earlier, record.value, key=position_order)
+        elif is_current and (match := _SHARDS_KEY.fullmatch(record.key)):
+            with suppress(msgspec.DecodeError):
+                for entry in _SHARD_LIST.decode(record.value):
+                    self.queues.add(ShardKey(match[1], entry.partition(":")[0]))
+
+
+async def read_announced_shards(membership: Membership) -> AnnouncedShards:
+    """Read the keys of the live members. A dead one may have run on a database since replaced."""
+    announced = AnnouncedShards()
+    members = () if membership.view is None else membership.view.members
+    live = {(member.node_id, member.generation) for member in members if member.is_live}
+    for member in await membership.snapshot():
+        if (member.member_id.node_id, member.member_id.generation) not in live:
+            continue
+        for count, record in enumerate(member.records, 1):
+            announced.add(record, is_current=not member.is_truncated)
+            if count % _KEYS_PER_STEP == 0:
+                await asyncio.sleep(_STEP_INTERVAL_SECONDS)
+    return announced
