@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import replace
 from typing import Any, Final
 
 import grpc
@@ -19,6 +20,7 @@ from proxy.client.channel import create_channel
 from proxy.client.failures import describe_connection_error, is_connect_failure, may_have_committed
 from proxy.config import NodeConfig
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
+from proxy.proto.quickwit import cluster_pb2
 from proxy.routing import consistency
 from proxy.routing.freshness import LagSource
 from proxy.rpcs import PROXY_SERVICE, Rpc
@@ -26,6 +28,8 @@ from proxy.status.model import Status
 from proxy.tls import TlsFiles
 
 _PROBE_TIMEOUT_SECONDS: Final = 2.0
+_CLUSTER_STATE_TIMEOUT_SECONDS: Final = 30.0
+_CLUSTER_SERVICE: Final = cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"]
 
 
 class NodeClient:
@@ -41,7 +45,7 @@ class NodeClient:
 
     async def get_status(self, timeout: float = TIMEOUT_SECONDS) -> Status:
         """Fetch the same document as `/status.json`."""
-        async with self._connect() as channel:
+        async with self.connect() as channel:
             method = channel.unary_unary(
                 f"/{PROXY_SERVICE}/GetStatus",
                 request_serializer=pb.GetStatusRequest.SerializeToString,
@@ -49,6 +53,19 @@ class NodeClient:
             )
             response = await method(pb.GetStatusRequest(), timeout=timeout)
         return decode_status(response.status_json)
+
+    async def fetch_cluster_state(self) -> Sequence[cluster_pb2.NodeState]:
+        """Fetch the gossip state of all members, including those that have stopped recently."""
+        status = await self.get_status()
+        async with self.connect() as channel:
+            method = channel.unary_unary(
+                f"/{_CLUSTER_SERVICE.full_name}/FetchClusterState",
+                request_serializer=cluster_pb2.FetchClusterStateRequest.SerializeToString,
+                response_deserializer=cluster_pb2.FetchClusterStateResponse.FromString,
+            )
+            request = cluster_pb2.FetchClusterStateRequest(cluster_id=status.cluster_id)
+            response = await method(request, timeout=_CLUSTER_STATE_TIMEOUT_SECONDS)
+        return list(response.node_states)
 
     async def call(
         self, rpc: Rpc, request: Message, timeout: float | None, on_message: Callable[[Any], None]
@@ -63,7 +80,7 @@ class NodeClient:
         Returns:
             A description of the response's origin.
         """
-        async with self._connect(rpc) as channel:
+        async with self.connect(rpc) as channel:
             # On the wire, a unary response is a stream of one message.
             method: Any = channel.unary_stream(
                 rpc.path, response_deserializer=rpc.response_type.FromString
@@ -84,7 +101,7 @@ class NodeClient:
         self, database: str = ""
     ) -> AsyncGenerator[pb.VerifyCacheResponse, None]:
         """Verify one database's cache, or all by default, and yield the events."""
-        async with self._connect() as channel:
+        async with self.connect() as channel:
             method: Any = channel.unary_stream(
                 f"/{PROXY_SERVICE}/VerifyCache",
                 request_serializer=pb.VerifyCacheRequest.SerializeToString,
@@ -96,13 +113,21 @@ class NodeClient:
                     yield event
 
     @asynccontextmanager
-    async def _connect(self, rpc: Rpc | None = None) -> AsyncIterator[grpc.aio.Channel]:
-        """Open a channel for one call, and translate its errors. `rpc` is its metastore RPC."""
+    async def connect(
+        self, rpc: Rpc | None = None, *, min_size: int = 0
+    ) -> AsyncIterator[grpc.aio.Channel]:
+        """Open a channel, and translate the errors of its calls.
+
+        Args:
+            rpc: The metastore RPC that is called, if it may be a write.
+            min_size: The size of a message that must be accepted, in bytes.
+        """
         tls = None
         if self._config.grpc.tls is not None:
             tls = TlsFiles(self._config.grpc.tls, "grpc.tls")
             tls.load()
         options = ClientOptions.for_command(self._config)
+        options = replace(options, max_message_size=max(options.max_message_size, min_size))
         try:
             async with create_channel(self._address, options, tls=tls) as channel:
                 yield channel

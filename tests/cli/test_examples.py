@@ -71,7 +71,17 @@ def execute(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Execut
 
 def test_top_level_help_has_an_example_for_every_command(examples: Examples) -> None:
     shown = {shlex.split(line)[1] for line in examples()}
-    assert shown == {"run", "migrate", "check-config", "call", "status", "cache", "restore", "demo"}
+    assert shown == {
+        "run",
+        "migrate",
+        "check-config",
+        "call",
+        "status",
+        "cache",
+        "restore",
+        "reopen-shards",
+        "demo",
+    }
 
 
 @pytest.fixture
