@@ -1,20 +1,22 @@
-"""A new primary node stays off an empty database while another primary node has splits."""
+"""A new primary node stays off an empty database while another node has splits."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from pathlib import Path
 
 import asyncpg
 import pytest
 from msgspec.structs import replace
 
+from proxy.cache.file import cache_path
 from proxy.cli.demo.processes import free_port
 from proxy.replication import monitor
 from proxy.roles import Role
 from proxy.upstream import primary_nodes
 from tests.cache.replacement import dump, restore
-from tests.server.support import create_splits, search
+from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.http import get
 from tests.support.local import address, local_config, running, with_uri
 from tests.support.postgres import create_schema, scratch_database
@@ -168,6 +170,17 @@ async def test_cluster_without_splits_has_nothing_to_lose(migrated_database, emp
             assert await empty_database.value(COUNT_TABLES) > 0
 
 
+async def test_one_peer_with_splits_is_enough(old, empty_database):
+    async with (
+        running(local_config("wrong", Role.METASTORE, empty_database)) as wrong,
+        scratch_database(empty_database.pair) as database,
+    ):
+        primaries = (address(old), address(wrong))
+        config = local_config("new", Role.METASTORE, database, primary=primaries)
+        async with running(config, is_ready=False) as new:
+            await wait_until_refused(new)
+
+
 async def test_rollout_can_correct_a_wrong_database_that_has_splits(old, empty_database):
     async with running(local_config("alone", Role.METASTORE, empty_database)) as alone:
         await create_splits(address(alone), empty_database, "other", 1)
@@ -186,3 +199,100 @@ async def test_lock_on_the_indexes_is_not_taken_for_an_empty_database(old, migra
             await until(lambda: new.state.is_ready, lambda: codes(new))
     finally:
         await connection.close()
+
+
+TRUNCATE = "TRUNCATE indexes CASCADE"
+DROP_TABLES = "DROP SCHEMA public CASCADE; CREATE SCHEMA public"
+
+
+@pytest.fixture
+async def cached(migrated_database):
+    """A replica node with a loaded cache, whose primary node has stopped."""
+    database = migrated_database
+    async with running(local_config("replica", Role.READ_REPLICA, database)) as replica:
+        async with running(local_config("primary", Role.METASTORE, database, replica)) as primary:
+            index_uid = await create_splits(address(primary), database, "logs", 3)
+            await wait_until_cached(address(replica), index_uid, 3)
+        yield replica
+
+
+async def lose_data(database, statement, replica):
+    await database.execute(statement)
+    await until(lambda: "cache_waiting" in codes(replica), lambda: codes(replica))
+
+
+@pytest.mark.parametrize("statement", [TRUNCATE, DROP_TABLES], ids=["truncated", "no tables"])
+@pytest.mark.parametrize("ending", ["restore", "deleted file"])
+async def test_node_waits_with_a_waiting_cache(cached, migrated_database, statement, ending):
+    database = migrated_database
+    path = await dump(database.pair.primary, database.name)
+    await lose_data(database, statement, cached)
+    tables = await database.value(COUNT_TABLES)
+    config = local_config("primary", Role.METASTORE, database, cached)
+    async with running(config, is_ready=False) as primary:
+        await wait_until_refused(primary)
+        assert "the cache of `replica` is waiting" in primary.state.failure.detail
+        assert await database.value(COUNT_TABLES) == tables
+        assert cached.state.is_ready
+        if ending == "restore":
+            options = ("--clean", "--if-exists", "--single-transaction")
+            await restore(database.pair.primary, database.name, path, *options)
+        else:
+            data_dir = Path(cached.config.data_dir)
+            cache_path(data_dir, cached.config.metastore_read_replica_uri).unlink()
+        await until(lambda: primary.state.is_ready, lambda: codes(primary) + codes(cached))
+        await until(lambda: cached.state.upstreams[0].report.cache.is_syncing)
+        assert "cache_saved" not in codes(cached)
+
+
+async def test_node_without_seeds_waits_until_a_waiting_cache_has_found_it(migrated_database):
+    database = migrated_database
+    config = local_config("primary", Role.METASTORE, database)
+    async with AsyncExitStack() as first_run:
+        primary = await first_run.enter_async_context(running(config))
+        index_uid = await create_splits(address(primary), database, "logs", 3)
+        replica_config = local_config("replica", Role.READ_REPLICA, database, primary)
+        async with running(replace(replica_config, gossip_interval=0.3)) as replica:
+            await wait_until_cached(address(replica), index_uid, 3)
+            await first_run.aclose()
+            await lose_data(database, TRUNCATE, replica)
+            async with running(replace(config, gossip_interval=1.0), is_ready=False) as primary:
+                await wait_until_refused(primary)
+
+
+async def test_serving_node_stays_ready_but_does_not_vouch_for_the_database(old, migrated_database):
+    database = migrated_database
+    async with running(local_config("replica", Role.READ_REPLICA, database, old)) as replica:
+        await until(lambda: replica.state.upstreams[0].report.cache.split_count == 3)
+        await lose_data(database, TRUNCATE, replica)
+        config = local_config("new", Role.METASTORE, database, old)
+        async with running(config, is_ready=False) as new:
+            await wait_until_refused(new)
+            assert old.state.is_ready
+
+
+async def test_node_waits_for_a_stopped_replica_node_only_for_a_while(
+    cached, migrated_database, monkeypatch
+):
+    await lose_data(migrated_database, TRUNCATE, cached)
+    monkeypatch.setattr("proxy.gossip.replica_reports.SILENCE_SECONDS", 1.0)
+    config = local_config("primary", Role.METASTORE, migrated_database, cached)
+    async with running(config, is_ready=False) as primary:
+        await wait_until_refused(primary)
+        await cached.close()
+        await until(lambda: primary.state.is_ready, lambda: codes(primary))
+
+
+async def test_waiting_cache_keeps_no_node_off_a_database_with_an_index(cached, migrated_database):
+    await lose_data(migrated_database, "TRUNCATE splits", cached)
+    async with running(local_config("primary", Role.METASTORE, migrated_database, cached)):
+        assert "cache_waiting" in codes(cached)
+
+
+async def test_first_installation_can_start_with_a_replica_node(empty_database, monkeypatch):
+    monkeypatch.setattr(primary_nodes, "DISCOVERY_TIMEOUT_SECONDS", 1.0)
+    config = local_config("replica", Role.READ_REPLICA, empty_database)
+    async with running(config, is_ready=False) as replica:
+        await until(lambda: "cache_sync_failed" in codes(replica), lambda: codes(replica))
+        async with running(local_config("primary", Role.METASTORE, empty_database, replica)):
+            await until(lambda: replica.state.is_ready, lambda: codes(replica))
