@@ -1,7 +1,8 @@
-"""What a database lacks of a saved cache, in enough detail to resend the documents."""
+"""What a database has lost, in enough detail to resend the documents."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from enum import StrEnum, auto
@@ -89,19 +90,23 @@ class LossDetails(msgspec.Struct, frozen=True):
         ]
         if not rows:
             return None
-        notes = []
-        if self.other_indexes:
-            notes.append(describe_other_indexes(self.other_indexes))
+        notes = _note_other_indexes(self.other_indexes)
         if self.may_be_inflated:
-            notes.append(INFLATION_WARNING)
+            notes += (INFLATION_WARNING,)
         is_used = [any(cells) for cells in zip(*rows, strict=True)]
         columns, *shown = (tuple(compress(row, is_used)) for row in (_COLUMNS, *rows))
-        return ProblemTable(columns, tuple(shown), tuple(notes))
+        return ProblemTable(columns, tuple(shown), notes)
 
 
-def describe_other_indexes(count: int) -> str:
-    """Return the note for a table that has only the worst indexes."""
-    return f"and {count:,} more index(es), which the log lists"
+def tabulate_losses(documents: Counter[str]) -> ProblemTable:
+    """Return the table for a loss of which only the count of each index ID is known."""
+    worst = documents.most_common(MAX_SHOWN_INDEXES)
+    rows = tuple((index_id, f"{count:,}") for index_id, count in worst)
+    return ProblemTable(_COLUMNS[:2], rows, _note_other_indexes(len(documents) - len(rows)))
+
+
+def _note_other_indexes(count: int) -> tuple[str, ...]:
+    return (f"and {count:,} more index(es), which the log lists",) if count else ()
 
 
 def _to_row(entries: Sequence[MissingSplits], *, may_be_inflated: bool) -> tuple[str, ...]:

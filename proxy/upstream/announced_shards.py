@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from proxy.gossip import Membership
-from proxy.gossip.messages import DELETED, KeyRecord
+from proxy.gossip.messages import DELETED
 from proxy.ids import ULID_PATTERN
 from proxy.metastore.checkpoints import position_order
 from proxy.metastore.ingest_queues import INGEST_SOURCE_ID, ShardKey
@@ -23,6 +23,7 @@ _SOURCE: Final = f"({_INDEX_UID}):{INGEST_SOURCE_ID}"
 _SHARDS_KEY: Final = re.compile(rf"ingester\.primary_shards:{_SOURCE}", re.ASCII)
 # The value is a position. See `shard_positions.rs` in `quickwit-indexing`.
 _POSITION_KEY: Final = re.compile(rf"indexer\.shard_positions:{_SOURCE}:([\w-]+)", re.ASCII)
+_POSITION: Final = re.compile(r"~?([0-9]{20})?")
 _SHARD_LIST: Final = msgspec.json.Decoder(list[str])
 # Searches share the event loop, and their threads need the interpreter's lock.
 _KEYS_PER_STEP: Final = 250
@@ -31,7 +32,7 @@ _STEP_INTERVAL_SECONDS: Final = 0.002
 
 @dataclass(slots=True)
 class AnnouncedShards:
-    """The announcements of all live indexers.
+    """The announcements of some indexers.
 
     Attributes:
         queues: The shards whose documents they hold.
@@ -42,17 +43,18 @@ class AnnouncedShards:
     queues: set[ShardKey] = field(default_factory=set)
     positions: dict[ShardKey, str] = field(default_factory=dict)
 
-    def add(self, record: KeyRecord, *, is_current: bool) -> None:
-        """Add a key, unless it is another kind or malformed."""
-        if record.status == DELETED:
-            return
-        if match := _POSITION_KEY.fullmatch(record.key):
+    def add(self, key: str, value: str, *, lists_queues: bool) -> None:
+        """Add a key, unless it is another kind or malformed.
+
+        Args:
+            lists_queues: Whether the member's list of queues counts. Its positions always do.
+        """
+        if (match := _POSITION_KEY.fullmatch(key)) and _POSITION.fullmatch(value):
             shard = ShardKey(*match.groups())
-            earlier = self.positions.get(shard, "")
-            self.positions[shard] = max(earlier, record.value, key=position_order)
-        elif is_current and (match := _SHARDS_KEY.fullmatch(record.key)):
+            self.positions[shard] = max(self.positions.get(shard, ""), value, key=position_order)
+        elif lists_queues and (match := _SHARDS_KEY.fullmatch(key)):
             with suppress(msgspec.DecodeError):
-                for entry in _SHARD_LIST.decode(record.value):
+                for entry in _SHARD_LIST.decode(value):
                     self.queues.add(ShardKey(match[1], entry.partition(":")[0]))
 
 
@@ -65,7 +67,9 @@ async def read_announced_shards(membership: Membership) -> AnnouncedShards:
         if (member.member_id.node_id, member.member_id.generation) not in live:
             continue
         for count, record in enumerate(member.records, 1):
-            announced.add(record, is_current=not member.is_truncated)
+            if record.status != DELETED:
+                # The keys beyond a limit may say that a queue has been deleted.
+                announced.add(record.key, record.value, lists_queues=not member.is_truncated)
             if count % _KEYS_PER_STEP == 0:
                 await asyncio.sleep(_STEP_INTERVAL_SECONDS)
     return announced

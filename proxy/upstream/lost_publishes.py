@@ -11,8 +11,8 @@ from typing import Final
 from proxy.gossip import Membership
 from proxy.ids import index_id_of
 from proxy.metastore.ingest_queues import ShardKey, count_records
-from proxy.problems import Problem, ProblemCode, ProblemTable
-from proxy.state.loss_details import MAX_SHOWN_INDEXES, describe_other_indexes
+from proxy.problems import Problem, ProblemCode
+from proxy.state.loss_details import tabulate_losses
 
 # Nothing shows that an operator has resent the documents.
 REPORT_SECONDS: Final = 3600.0
@@ -73,10 +73,5 @@ class LostPublishes:
         return {(member.node_id, member.generation) for member in members if member.is_indexer}
 
     def _describe(self) -> Problem:
-        worst = self._documents.most_common(MAX_SHOWN_INDEXES)
-        rows = tuple((index_id, f"{documents:,}") for index_id, documents in worst)
-        others = len(self._documents) - len(worst)
-        notes = (describe_other_indexes(others),) if others else ()
         detail = f"{self._documents.total():,} document(s) of {len(self._ends):,} shard(s)"
-        table = ProblemTable(("index", "lost documents"), rows, notes)
-        return Problem(ProblemCode.PUBLISHES_LOST, detail, table=table)
+        return Problem(ProblemCode.PUBLISHES_LOST, detail, table=tabulate_losses(self._documents))

@@ -258,6 +258,62 @@ async def test_absent_indexer_fails_the_command_but_the_others_are_saved(
     assert await cluster.database.value(ROWS) == [["A", "indexer-1", None, "closed", ""]]
 
 
+async def test_queues_that_an_absent_indexer_has_announced_are_saved(cluster, reopen):
+    """It waits for the control plane after a crash, and announces nothing meanwhile."""
+    crashed = await cluster.add_indexer("indexer-2")
+    await cluster.put_shard("KEPT", after(9), leader="indexer-2")
+    cluster.indexer.announce("DELETED")
+    cluster.indexer.announce_position("LOST", after(7))
+    cluster.indexer.announce_position("FINISHED", f"~{after(1)}")
+    crashed.announce_position("LOST", after(5))
+    crashed.announce("LOST", "KEPT", "FINISHED")
+
+    async def has_all_keys():
+        members = await cluster.replica.components.membership.snapshot()
+        return sum(":" in record.key for member in members for record in member.records) == 5
+
+    await until(has_all_keys)
+    await crashed.stop()
+    await (await cluster.add_indexer("indexer-2")).stop()
+    status, out, _ = await reopen("--yes")
+    assert (status, table(out)) == (1, [["logs", "LOST", "indexer-2", "missing", "unknown", "7"]])
+    assert await cluster.database.value(ROWS) == [
+        ["KEPT", "indexer-2", None, "open", after(9)],
+        ["LOST", "indexer-2", None, "closed", after(7)],
+    ]
+
+
+async def test_indexer_that_stops_during_the_command_is_absent(cluster, reopen, monkeypatch):
+    read = target.read_shards
+
+    async def stop_first(database):
+        await cluster.indexer.stop()
+        return await read(database)
+
+    monkeypatch.setattr(target, "read_shards", stop_first)
+    cluster.indexer.hold("A", published=0, queued=5)
+    status, _, err = await reopen("--yes")
+    assert status == 1
+    assert "`indexer-1` has not listed its queues" in err
+
+
+async def test_publish_during_the_command_is_no_loss(cluster, reopen, monkeypatch):
+    read = target.read_shards
+
+    async def publish_afterward(database):
+        rows = await read(database)
+        await cluster.put_shard("A", after(9))
+        cluster.indexer.hold("A", published=9, queued=0)
+        return rows
+
+    monkeypatch.setattr(target, "read_shards", publish_afterward)
+    await cluster.put_shard("A", after(5))
+    cluster.indexer.hold("A", published=5, queued=4)
+    cluster.indexer.hold("B", published=0, queued=1, source_id="other")
+    status, out, _ = await reopen()
+    assert (status, table(out)) == (0, [])
+
+
 async def test_indexer_that_only_the_database_remembers_is_absent(cluster, reopen):
     await cluster.put_shard("A", leader="forgotten")
     await cluster.put_shard("B", f"~{after(1)}", leader="finished")
@@ -287,8 +343,8 @@ async def test_queue_of_a_lost_index_or_source_fails_the_command(cluster, reopen
     cluster.indexer.hold("C", 0, 3, index_uid=f"sourceless:{ULID_TEXT}")
     status, _, err = await reopen("--yes")
     assert status == 1
-    assert f"`lost:{ULID_TEXT}` or its `_ingest-source`, so 2 queued" in err
-    assert f"`sourceless:{ULID_TEXT}` or its `_ingest-source`, so 3 queued" in err
+    assert f"`lost:{ULID_TEXT}` or its `_ingest-source`, so at least 2 queued" in err
+    assert f"`sourceless:{ULID_TEXT}` or its `_ingest-source`, so at least 3 queued" in err
     assert await cluster.database.value(ROWS) == [["A", "indexer-1", None, "closed", ""]]
 
 

@@ -29,8 +29,8 @@ from tests.support.waiting import until
 
 PAGE: Final = ROOT / "docs" / "failover.md"
 ALERT: Final = 'ALERTS{alertname="MetastoreProxyShardsMissing", alertstate="firing"}'
-LOST_LINE: Final = re.compile(r"lost published documents .*shard_id=(\w+) documents=(\d+)")
-PLAN_ROW: Final = re.compile(r"^\w+ +(\w+) +\S+ +(?:missing|behind) +(\d+) +(\d+)$", re.MULTILINE)
+LOST_LINE: Final = re.compile(r"ERROR.* shard_id=(\w+) (?:lost_)?documents=(\d+)")
+PLAN_ROW: Final = re.compile(r"^\w+ +(\w+) +\S+ +(?:missing|behind) +(\w+) +(\d+)$", re.MULTILINE)
 
 
 def page_script(text: str) -> str:
@@ -64,8 +64,8 @@ class Failover(Incident):
         """Step 1."""
         await guide.stop(self.control_plane)
 
-    async def reopen_shards(self) -> dict[str, tuple[int, int]]:
-        """Step 3. Return the plan's queued and lost documents by shard."""
+    async def reopen_shards(self) -> dict[str, tuple[str, int]]:
+        """Step 3. Return the plan's `QUEUED` and `LOST` by shard."""
         (replica,) = self.cluster.nodes_with_role(Role.READ_REPLICA)
         script = page_script("reopen-shards").rstrip()
         script = script.replace("localhost:7380", f"127.0.0.1:{replica.rest_port}")
@@ -76,14 +76,21 @@ class Failover(Incident):
             return None if "no primary node can confirm" in output else output
 
         plan = await until(print_plan, timeout=TIMEOUT_SECONDS)
-        assert f"Indexers:  {', '.join(sorted(node.name for node in self.indexers))}\n" in plan
-        assert "The database lists every queue" in await self.operator.run(f"{script} --yes")
-        return {shard: (int(queued), int(lost)) for shard, queued, lost in PLAN_ROW.findall(plan)}
+        running = sorted(node.name for node in self.indexers if node.pid is not None)
+        assert f"Indexers:  {', '.join(running)}\n" in plan
+        if len(running) == len(self.indexers):
+            assert "The database lists every queue" in await self.operator.run(f"{script} --yes")
+        else:
+            output = await self.operator.run(f"{script} --yes || echo failed")
+            assert "has not listed its queues" in output
+            assert output.rstrip().endswith("failed")
+        return {shard: (queued, int(lost)) for shard, queued, lost in PLAN_ROW.findall(plan)}
 
     async def start_control_plane(self) -> None:
-        """Step 4."""
-        if self.control_plane.pid is None:
-            await guide.start(self.control_plane)
+        """Step 4. An indexer that was down can then start too."""
+        for node in (self.control_plane, *self.indexers):
+            if node.pid is None:
+                await guide.start(node)
 
     async def read_logs(self) -> str:
         """Step 5, with the logs of all nodes in place of the journal."""

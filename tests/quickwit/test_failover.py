@@ -107,7 +107,7 @@ async def test_lost_shard_pages_and_its_queue_is_saved(failover: Failover) -> No
 
     await failover.stop_control_plane()
     ((shard_id, (planned_queue, planned_loss)),) = (await failover.reopen_shards()).items()
-    assert planned_queue >= len(queued)
+    assert int(planned_queue) >= len(queued)
     lost, duplicated = await finish_page(failover, feed, queued)
     assert (lost, duplicated) == (planned_loss, 0)
     assert lost > 0
@@ -125,6 +125,23 @@ async def test_operator_who_promotes_keeps_every_queue(failover: Failover) -> No
     assert not await idle.send_batch()
     await failover.promote()
     ((_, planned_loss),) = (await failover.reopen_shards()).values()
+    assert await finish_page(failover, feed, queued) == (planned_loss, 0)
+
+
+async def test_queue_of_an_indexer_that_is_down_is_saved(failover: Failover) -> None:
+    feed = await failover.ingest_feed("logs")
+    await failover.cluster.wait_caught_up()
+    await lose_primary(failover, feed)
+    queued = await send_queued(feed)
+    await failover.operator.flush(feed.send_batch)
+    (holder,) = (
+        node for node in failover.indexers if "truncated shard" in node.log_path.read_text()
+    )
+    await holder.kill()
+    await failover.stop_control_plane()
+    await failover.promote()
+    ((planned_queue, planned_loss),) = (await failover.reopen_shards()).values()
+    assert planned_queue == "unknown"
     assert await finish_page(failover, feed, queued) == (planned_loss, 0)
 
 

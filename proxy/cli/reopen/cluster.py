@@ -7,7 +7,7 @@ Only Quickwit's `GetDebugInfo` tells where a queue starts. See `debug_info` in `
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Self
 
@@ -23,6 +23,7 @@ from proxy.gossip.messages import DELETED
 from proxy.gossip.view import MemberStatus, MemberView
 from proxy.metastore.checkpoints import EOF_PREFIX
 from proxy.metastore.ingest_queues import INGEST_SOURCE_ID, ShardKey
+from proxy.upstream.announced_shards import AnnouncedShards
 from proxy.upstream.shard_positions import batch_requests, list_positions
 
 CALL_TIMEOUT_SECONDS: Final = 30.0
@@ -39,7 +40,7 @@ class Queue(msgspec.Struct, frozen=True):
 
     Attributes:
         truncated: The position up to which documents were published, and have been dropped.
-        last: The position of the last document.
+        last: The position of the last document, or None if only gossip knows of the queue.
         follower_id: Set only with Quickwit 0.9's `replication_factor: 2`.
     """
 
@@ -47,7 +48,7 @@ class Queue(msgspec.Struct, frozen=True):
     source_id: str
     shard_id: str
     truncated: str = msgspec.field(name="truncation_position_inclusive")
-    last: str = msgspec.field(name="replication_position_inclusive")
+    last: str | None = msgspec.field(name="replication_position_inclusive")
     leader_id: str = ""
     follower_id: str | None = None
 
@@ -76,7 +77,7 @@ class QueueList:
 
     Attributes:
         indexers: The IDs of the indexers that have listed theirs.
-        failures: Why each of the others has not, by ID.
+        failures: Why each of the others has not, by ID. `queues` has what they last announced.
     """
 
     queues: dict[ShardKey, Queue] = field(default_factory=dict)
@@ -88,9 +89,8 @@ class Cluster:
     """The members that one node knows through gossip, whether or not they are running."""
 
     def __init__(self, members: Iterable[MemberView], config: NodeConfig) -> None:
-        # A later generation replaces the earlier ones.
-        ordered = sorted(members, key=lambda member: (member.node_id, member.generation))
-        self._members = {member.node_id: member for member in ordered}.values()
+        self._generations = sorted(members, key=lambda member: (member.node_id, member.generation))
+        self._members = {member.node_id: member for member in self._generations}.values()
         self._config = config
 
     @classmethod
@@ -129,8 +129,10 @@ class Cluster:
                     result.failures[member.node_id] = str(error)
 
         await asyncio.gather(*(ask(member) for member in self._members if member.is_indexer))
+        if result.failures:
+            copies += self._recall_queues(result.failures)
         # Of two copies of a queue, the one that has dropped more decides where indexing resumes.
-        for queue in sorted(copies, key=lambda copy: (copy.truncated, copy.last)):
+        for queue in sorted(copies, key=lambda copy: (copy.truncated, copy.last or "")):
             key = ShardKey(queue.index_uid, queue.shard_id)
             if queue.truncated.startswith(EOF_PREFIX):
                 result.queues.pop(key, None)
@@ -165,6 +167,30 @@ class Cluster:
                 "run the command again when one is ready"
             )
         return responses
+
+    def _recall_queues(self, node_ids: Collection[str]) -> list[Queue]:
+        """Return the queues that some indexers have announced.
+
+        An indexer cannot start without the control plane, which would then delete its unlisted
+        queues. An announced position can be one publish behind, which only risks duplicates.
+        """
+        announced = AnnouncedShards()
+        leaders: dict[ShardKey, str] = {}
+        for member in self._generations:
+            for key, value in member.keys.items():
+                announced.add(key, value, lists_queues=member.node_id in node_ids)
+            leaders |= dict.fromkeys(announced.queues - leaders.keys(), member.node_id)
+        return [
+            Queue(
+                index_uid=shard.index_uid,
+                source_id=INGEST_SOURCE_ID,
+                shard_id=shard.shard_id,
+                truncated=announced.positions.get(shard, ""),
+                last=None,
+                leader_id=leader_id,
+            )
+            for shard, leader_id in leaders.items()
+        ]
 
     async def _ask_indexer(self, member: MemberView) -> list[Queue]:
         try:

@@ -56,7 +56,7 @@ def _repair_lines(plan: Plan) -> list[str]:
                 shard.shard_id,
                 repair.queue.leader_id,
                 "missing" if repair.stored is None else "behind",
-                f"{repair.queued_documents:,}",
+                "unknown" if repair.queued_documents is None else f"{repair.queued_documents:,}",
                 f"{repair.lost_documents:,}",
             )
         )
@@ -70,11 +70,11 @@ def _omissions(plan: Plan) -> Iterator[str]:
         yield f"indexer `{node_id}` has not listed its queues: {reason}"
     queued: Counter[str] = Counter()
     for orphan in plan.orphans:
-        queued[orphan.queue.index_uid] += orphan.queued_documents
+        queued[orphan.queue.index_uid] += orphan.queued_documents or 0
     for index_uid, documents in queued.items():
         yield (
-            f"the database lacks index `{index_uid}` or its `_ingest-source`, so {documents:,} "
-            "queued document(s) cannot be saved"
+            f"the database lacks index `{index_uid}` or its `_ingest-source`, so at least "
+            f"{documents:,} queued document(s) cannot be saved"
         )
 
 

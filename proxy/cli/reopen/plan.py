@@ -25,8 +25,10 @@ class Repair:
     stored: str | None
 
     @property
-    def queued_documents(self) -> int:
-        """The documents that the indexer still holds."""
+    def queued_documents(self) -> int | None:
+        """The documents that the indexer still holds, if it has said."""
+        if self.queue.last is None:
+            return None
         return count_records(self.queue.last) - count_records(self.queue.truncated)
 
     @property
