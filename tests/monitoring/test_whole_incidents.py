@@ -77,6 +77,9 @@ class Site:
     async def save(self, *arguments: str | Path) -> None:
         await self._run("cache", "save", *arguments, **self.replica.variables)
 
+    async def migrate(self, server: PostgresServer) -> None:
+        await self._run("migrate", "--create", QW_METASTORE_URI=server.uri(DATABASE))
+
     async def restore(self, server: PostgresServer, *arguments: str | Path) -> None:
         await self._run("restore", *arguments, "--yes", QW_METASTORE_URI=server.uri(DATABASE))
 
@@ -132,13 +135,13 @@ async def test_outage_that_ends_with_an_empty_database_pages_until_the_restore(
         await server.stop()
     await prometheus.wait_for(PAGE)
 
-    # A new server takes the old address, and the restarted primary node creates its tables.
+    # A new server takes the old address, and a migration creates its tables.
     server = site.pair.primary
     server.data.rename(server.data.with_suffix(".lost"))
     await PostgresPair.initialize(site.pair)
     await server.start()
     await site.pair.create_database(DATABASE)
-    await restart(site.primary)
+    await site.migrate(server)
     await prometheus.wait_for(WRITES_WORK)
     await prometheus.let_pass(STEP_MINUTES)
     await assert_still_paging(prometheus)
