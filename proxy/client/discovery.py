@@ -196,7 +196,7 @@ class Discovery:
         until a primary is known, and so is every seed that no response has listed.
         """
         members: dict[str, DiscoveredBackend] = {}
-        cluster_id = None
+        cluster_ids: set[str] = set()
         for node in sorted(nodes, key=lambda node: node.backend.is_unresponsive):
             is_listed = any(member.node_id == node.backend.node_id for member in members.values())
             is_missing_seed = node.backend.is_seed and not is_listed
@@ -208,11 +208,11 @@ class Discovery:
                 self._cluster_problem = describe_connection_error(error)
                 continue
             # A mistyped seed must not add the primaries of another cluster.
-            if cluster_id in (None, response.cluster_id):
-                cluster_id = response.cluster_id
+            cluster_ids = cluster_ids or {response.cluster_id, *response.extra_cluster_ids}
+            if response.cluster_id in cluster_ids:
                 self._cluster_problem = response.problem or None
                 members = _ready_members(response) | members
-        return None if cluster_id is None else members
+        return members if cluster_ids else None
 
     def _connected_primaries(
         self, connected: Iterable[BackendWatcher]

@@ -71,7 +71,9 @@ class ClusterInfo:
         view = self._membership.view
         reachable = self._reachable_primaries()
         response = pb.GetClusterInfoResponse(
-            cluster_id=self._config.cluster_id, served_by=self._config.node_id
+            cluster_id=self._config.cluster_id,
+            extra_cluster_ids=self._config.extra_cluster_ids,
+            served_by=self._config.node_id,
         )
         if view is not None:
             for member in view.members:

@@ -81,6 +81,22 @@ async def test_order_of_seeds_does_not_matter_if_one_is_cut_off(nodes: Nodes, ro
             assert (await client.rpc.delete_index(WRITE)).served_by == "primary"
 
 
+@pytest.mark.parametrize(("cluster_id", "is_merged"), [("renamed", True), ("another", False)])
+async def test_seed_with_another_cluster_id_counts_only_during_a_rename(
+    nodes: Nodes, cluster_id: str, is_merged: bool
+) -> None:
+    nodes.lagging.cluster_info = view([], [nodes.lagging])
+    nodes.lagging.cluster_info.extra_cluster_ids.append("renamed")
+    nodes.fresh.cluster_info = view([nodes.primary], [nodes.fresh])
+    nodes.fresh.cluster_info.cluster_id = cluster_id
+    async with seeded(nodes.lagging, nodes.fresh) as client:
+        if is_merged:
+            assert (await client.primary()).node_id == "primary"
+        else:
+            with pytest.raises(Unavailable):
+                await client.primary(timeout=0.5)
+
+
 async def test_working_primary_stays_although_no_node_lists_it(nodes: Nodes) -> None:
     nodes.primary.replication = None
     async with seeded(nodes.fresh) as client:
