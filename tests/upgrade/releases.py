@@ -13,9 +13,9 @@ from proxy.cli.demo.processes import child_environment
 from tests.docs.pages import ROOT
 from tests.support.processes import NodeProcess
 
-PREVIOUS_VERSION: Final = "1.7.0"
+PREVIOUS_VERSION: Final = "1.8.0"
 # That release's tag, or its last commit.
-PREVIOUS_REVISION: Final = "c2a30a4c"
+PREVIOUS_REVISION: Final = "babb1241"
 
 
 def run(*command: str | Path, **variables: str) -> str:
