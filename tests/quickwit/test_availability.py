@@ -23,6 +23,8 @@ from tests.support.waiting import until
 OUTAGE_SECONDS: Final = 60
 # A node sends its first heartbeats in bursts, and reaches this number after five seconds.
 YOUNG_NODE_HEARTBEATS: Final = 200
+# The manual says about 2 s, and a searcher checks liveness only once per second.
+MAX_EVICTION_SECONDS: Final = 3
 
 
 async def test_replica_nodes_next_to_quickwit_metastore(
@@ -80,10 +82,10 @@ async def test_searches_stay_fast_when_quickwit_metastore_loses_its_database(
     assert percentile < 1
 
 
-async def test_crash_of_one_replica_node_fails_no_search(
+async def test_crashed_replica_node_is_evicted_promptly_and_fails_no_later_search(
     cluster: Cluster, quickwit: QuickwitLauncher, report: Reporter
 ) -> None:
-    """A searcher checks liveness once per second, so a crash can still fail an unlucky search."""
+    """An earlier search can fail, because its last retry may come before the eviction."""
     defaults = {"gossip_interval_ms": 1000}
     cluster.add_metastore(**defaults)
     replicas = [cluster.add_replica(**defaults), cluster.add_replica(**defaults)]
@@ -93,7 +95,7 @@ async def test_crash_of_one_replica_node_fails_no_search(
     async with Workload(indexer, searcher, report).running():
         await wait_for_cache_hits(replicas)
 
-    failures = []
+    eviction_seconds = []
     for victim in islice(cycle(replicas), 5):
         async with searches_at_fixed_rate(searcher, per_second=10) as steady:
             await wait_for_heartbeats(victim, YOUNG_NODE_HEARTBEATS)
@@ -102,12 +104,15 @@ async def test_crash_of_one_replica_node_fails_no_search(
         async with searches_at_fixed_rate(searcher, per_second=10) as phase:
             victim.kill()
             seconds = await wait_until_dead(searcher, victim)
+            evicted_offset = time.monotonic() - phase.started
             await until(lambda: len(phase.seconds) >= 80)
         report(f"{victim.node_id} was evicted after {seconds:.1f} s: {phase}")
-        failures.append(phase.failures)
+        assert all(offset < evicted_offset for offset in phase.failure_offsets), phase.failures
+        eviction_seconds.append(seconds)
         victim.start()
         await victim.wait_ready()
-    assert failures.count([]) >= 4, failures
+    # A searcher that has just mistaken a pause for a crash is slower to detect the real one.
+    assert sum(seconds > MAX_EVICTION_SECONDS for seconds in eviction_seconds) <= 1
 
 
 async def test_pause_of_the_last_replica_node_fails_no_search(
