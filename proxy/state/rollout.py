@@ -7,7 +7,6 @@ through gossip instead, so they use a node that fails that probe.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
 from typing import Final
 
 from proxy.problems import ProblemCode
@@ -51,15 +50,16 @@ class RolloutGuard:
         return now - self._unsynced_at < GOSSIP_DELAY_SECONDS
 
 
-def holds_rollout(node: NodeReport, own_problems: Collection[ProblemCode]) -> bool:
+def holds_rollout(node: NodeReport) -> bool:
     """Return whether replacing another node with this one could delete the last copy."""
+    caches = [own.cache for own in node.upstreams if own.cache is not None]
     # Otherwise, pods with saved caches would hold each other after a restart, and could be evicted.
-    if not node.guards_saved_caches or ProblemCode.CACHE_SAVED in own_problems:
+    if not node.guards_saved_caches or any(cache.saved for cache in caches):
         return False
     # This node's own waiting cache is no substitute: it may be a copy of the damaged database.
     if node.replicas_reporting(ProblemCode.CACHE_SAVED):
         return True
-    if ProblemCode.CACHE_WAITING in own_problems:
+    if any(cache.reports_loss for cache in caches):
         return False
     return node.awaits_peer or _may_peer_save(node)
 

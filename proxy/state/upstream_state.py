@@ -59,8 +59,7 @@ class UpstreamState:
             warnings = [item for item in warnings if item.code is not ProblemCode.HEARTBEAT_STOPPED]
         problems = [database.problem, self.staleness, *warnings, self.report.check_warning]
         if cache is not None:
-            problems += [cache.problem, cache.size_warning]
-            problems += [saved.problem for saved in cache.saved]
+            problems += cache.problems
         return [
             problem.of_database(self.report.name) for problem in problems if problem is not None
         ]

@@ -9,7 +9,7 @@ import pytest
 
 from proxy.cache import Cache
 from proxy.cache.sync.store import Store
-from proxy.problems import ProblemCode
+from proxy.problems import Problem, ProblemCode
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from tests.cache.support import CacheHarness
 from tests.support.caches import until_problem
@@ -18,9 +18,8 @@ from tests.support.waiting import until
 
 
 def reports_loss(cache: Cache) -> bool:
-    status = cache.status
-    is_waiting = status.problem is not None and status.problem.code is ProblemCode.CACHE_WAITING
-    return is_waiting or bool(status.saved)
+    codes = {problem.code for problem in cache.status.problems}
+    return not codes.isdisjoint({"cache_waiting", "cache_saved"})
 
 
 async def assert_reports_loss_until_rebuilt(cache: Cache) -> None:
@@ -45,6 +44,19 @@ async def test_waiting_cache_is_saved_without_a_gap(harness: CacheHarness) -> No
     uid = await lose_split(harness)
     async with harness.running_cache(retry_interval=0.2) as cache:
         await until_problem(cache, ProblemCode.CACHE_WAITING)
+        await asyncio.gather(assert_reports_loss_until_rebuilt(cache), harness.publish(uid, "new"))
+
+
+async def test_loss_is_reported_even_if_another_problem_takes_priority(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    uid = await lose_split(harness)
+    other = Problem(ProblemCode.CACHE_REBUILD_PENDING)
+    monkeypatch.setattr(Cache, "_find_problem", lambda _: other)
+    async with harness.running_cache(retry_interval=0.2) as cache:
+        await until(lambda: reports_loss(cache), lambda: cache.status)
+        assert cache.status.is_waiting
+        assert other in cache.status.problems
         await asyncio.gather(assert_reports_loss_until_rebuilt(cache), harness.publish(uid, "new"))
 
 

@@ -43,6 +43,7 @@ from proxy.routing.ranking import LagLimits
 from proxy.routing.requirements import Requirements, resolve_requirements
 from proxy.routing.slow_reads import TIMEOUT_THRESHOLD
 from proxy.rpcs import RPCS
+from proxy.state.cache_status import LossState
 from proxy.state.database_report import DatabaseReport
 from proxy.state.upstream_report import UpstreamReport
 from tests.status.support import NOW, UNREACHABLE, aged, available_cache
@@ -118,7 +119,7 @@ def build_upstream(scenario: dict[str, Any]) -> UpstreamReport:
     cache = available_cache(
         None if is_diverged else aged(scenario["own_cache"]),
         is_syncing=not is_waiting,
-        is_waiting=is_waiting,
+        loss_state=LossState.SUSPECTED if is_waiting else LossState.NONE,
         latest_change=scenario.get("latest_change", {}).get("own", 0),
     )
     if "own_database" not in scenario:

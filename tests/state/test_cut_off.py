@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.state.cache_status import LossState
 from proxy.state.cut_off import CutOffTimer
 from proxy.state.database_report import DatabaseReport
 from proxy.state.upstream_report import UpstreamReport
@@ -74,7 +75,9 @@ def test_cut_off_node_yields_after_forty_seconds(changes):
         pytest.param({"backends": [backend("primary")]}, id="forwards"),
         pytest.param({"backends": None}, id="may not forward"),
         pytest.param({"max_lag": None}, id="no limit"),
-        pytest.param({"cache": available_cache(aged(0), is_waiting=True)}, id="waiting cache"),
+        pytest.param(
+            {"cache": available_cache(aged(0), loss_state=LossState.SUSPECTED)}, id="waiting cache"
+        ),
         pytest.param({"upstreams": []}, id="router"),
         pytest.param({"backends": [backend("replica", "foreign")]}, id="peer has other databases"),
         pytest.param(

@@ -14,7 +14,7 @@ from proxy.routing.backends import BackendDatabase, BackendRole, BackendState
 from proxy.routing.freshness import Freshness
 from proxy.routing.ranking import Candidate
 from proxy.routing.requirements import Requirements
-from proxy.state.cache_status import CacheState, CacheStatus
+from proxy.state.cache_status import CacheState, CacheStatus, LossState
 from proxy.state.database_report import DatabaseReport
 from proxy.state.node_report import NodeReport
 from proxy.state.node_state import evaluate
@@ -46,11 +46,12 @@ def upstreams(draw: st.DrawFn, name: str, *, may_wait: bool) -> UpstreamReport:
     problem = draw(PROBLEMS)
     database = DatabaseReport(problem=problem, freshness=lagging(draw(LAGS)))
     state = draw(CACHE_STATES)
+    is_waiting = may_wait and state is CacheState.AVAILABLE and draw(st.booleans())
     cache = CacheStatus(
         state,
         freshness=lagging(draw(LAGS)),
         is_syncing=draw(st.booleans()),
-        is_waiting=may_wait and state is CacheState.AVAILABLE and draw(st.booleans()),
+        loss_state=LossState.SUSPECTED if is_waiting else LossState.NONE,
         latest_change=draw(CHANGES),
     )
     return UpstreamReport(database, None if draw(st.booleans()) else cache, name)
@@ -124,7 +125,9 @@ def test_ready_node_serves_from_its_fresh_cache_whatever_its_peers_report(
 def test_waiting_cache_yields_only_to_a_replica_node_whose_cache_is_as_new(
     report: NodeReport, lag: float | None, latest_change: float
 ) -> None:
-    cache = available_cache(lagging(lag), is_waiting=True, latest_change=latest_change)
+    cache = available_cache(
+        lagging(lag), loss_state=LossState.SUSPECTED, latest_change=latest_change
+    )
     served = present(usable_candidate(changed(report, cache=cache, serve_stale=True)))
     if not served.is_cache:
         (database,) = present(report.peers).backends[served.name].databases
@@ -133,7 +136,9 @@ def test_waiting_cache_yields_only_to_a_replica_node_whose_cache_is_as_new(
 
 
 def test_waiting_cache_yields_to_a_fresh_cache_with_the_same_contents() -> None:
-    cache = available_cache(aged(30), is_waiting=True, latest_change=200, newest_split=100)
+    cache = available_cache(
+        aged(30), loss_state=LossState.SUSPECTED, latest_change=200, newest_split=100
+    )
     peer = backend("replica", has_cache=True, cache={"change_to_match": 100})
     report = changed(NodeReport(max_lag=MAX_LAG_SECONDS), cache=cache, backends=[peer])
     assert present(usable_candidate(report)).name == peer.backend.address

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.problems import Problem, ProblemCode
-from proxy.state.cache_status import SavedCache
+from proxy.state.cache_status import LossState, SavedCache
 from proxy.state.database_report import DatabaseReport
 from proxy.state.node_state import evaluate
 from proxy.state.rollout import RolloutGuard
@@ -15,7 +15,7 @@ SAVED = {"replica": [ProblemCode.CACHE_SAVED]}
 WAITING = {"replica": [ProblemCode.CACHE_WAITING]}
 WAITING_ELSEWHERE = {"replica": [ProblemCode.CACHE_WAITING, ProblemCode.DATABASE_DIVERGED]}
 OWN_SAVED = available_cache(aged(1), saved=(SavedCache("cache.saved", 1, age=1.0, loss=None),))
-OWN_WAITING = available_cache(aged(1), is_waiting=True, problem=Problem(ProblemCode.CACHE_WAITING))
+OWN_WAITING = available_cache(aged(1), loss_state=LossState.WAITING)
 NEW = report_of(
     database=DatabaseReport(freshness=aged(1), identity="1/1"),
     cache=available_cache(aged(1), latest_change=100),
@@ -64,6 +64,30 @@ def test_hold_never_keeps_a_node_from_searchers(problems, changes, is_held):
     assert state.is_ready
     assert state.holds_rollout is is_held
     assert ("rollout_held" in [problem.code for problem in state.problems]) is is_held
+
+
+@pytest.mark.parametrize(
+    "displayed", [None, "cache_waiting", "cache_rebuild_pending", "cache_storage_failed"]
+)
+@pytest.mark.parametrize(
+    ("loss_state", "is_waiting", "is_held"),
+    [
+        (LossState.NONE, False, False),
+        (LossState.SUSPECTED, True, False),
+        (LossState.WAITING, True, True),
+        (LossState.RETAINED, False, True),
+    ],
+)
+def test_hold_does_not_depend_on_the_displayed_problem(displayed, loss_state, is_waiting, is_held):
+    problem = None if displayed is None else Problem(ProblemCode(displayed))
+    cache = available_cache(aged(1), loss_state=loss_state, problem=problem)
+    assert cache.is_waiting is is_waiting
+    codes = [problem.code for problem in evaluate(changed(NEW, cache=cache), NOW).problems]
+    assert codes.count("cache_waiting") == (1 if is_held else 0)
+    assert evaluate(changed(NEW, replica_problems={"replica": codes}), NOW).holds_rollout is is_held
+    # A node that has the same data need not protect its peer.
+    restarted = changed(NEW, cache=cache, replica_problems=WAITING)
+    assert evaluate(restarted, NOW).holds_rollout is not is_held
 
 
 def test_node_that_kubernetes_does_not_ask_reports_nothing():
