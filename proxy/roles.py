@@ -23,6 +23,11 @@ class Role(Enum):
         return self is Role.READ_REPLICA
 
     @property
+    def runs_migrations(self) -> bool:
+        """Whether the node migrates its database, unless `postgres.skip_migrations` is set."""
+        return self is Role.METASTORE
+
+    @property
     def uses_database(self) -> bool:
         """Whether the node connects to a database. Routers only forward requests."""
         return self is not Role.ROUTER
