@@ -9,12 +9,14 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from enum import StrEnum, auto
 from functools import cached_property
 from typing import Final, TypeAlias
 
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from proxy.errors import InvalidArgument, MetastoreError, NotFound
 from proxy.proto.quickwit import metastore_pb2
 
 SERVICE: Final = "quickwit.metastore.MetastoreService"
@@ -35,6 +37,18 @@ UNARY_TIMEOUT_SECONDS: Final = 10.0
 STREAM_TIMEOUT_SECONDS: Final = 60.0
 
 
+class WriteQueue(StrEnum):
+    """Which of an index's queues a write waits in, if its request names exactly one index.
+
+    Writes that lock only splits or shards have queues of their own, so that they neither wait for
+    the index's row nor delay its publishes.
+    """
+
+    INDEX = auto()
+    SPLITS = auto()
+    SHARDS = auto()
+
+
 @dataclass(frozen=True)
 class Rpc:
     """Describes one RPC.
@@ -45,6 +59,10 @@ class Rpc:
         is_stale_tolerant: Whether a lagging replica may serve the RPC.
         is_cacheable: Whether a replica node's cache can serve at least some requests.
         is_streaming: Whether the response is a stream of messages.
+        write_queue: Where a write waits for its turn.
+        errors_after_partial_commit: For a write that commits in parts, the errors that otherwise
+            imply a rollback, but can come from a later part. By default, no error rules out a
+            commit.
     """
 
     name: str
@@ -52,6 +70,8 @@ class Rpc:
     is_stale_tolerant: bool = False
     is_cacheable: bool = False
     is_streaming: bool = False
+    write_queue: WriteQueue = WriteQueue.INDEX
+    errors_after_partial_commit: tuple[type[MetastoreError], ...] = (MetastoreError,)
 
     @cached_property
     def default_timeout(self) -> float:
@@ -79,6 +99,16 @@ class Rpc:
         return GetMessageClass(_METHODS[self.name].output_type)
 
 
+def _write(
+    name: str, queue: WriteQueue, errors_after_partial_commit: tuple[type[MetastoreError], ...]
+) -> Rpc:
+    """Describe a write. The arguments have no defaults, so that none can be forgotten."""
+    return Rpc(name, write_queue=queue, errors_after_partial_commit=errors_after_partial_commit)
+
+
+# For a write that never commits in parts.
+_ATOMIC: Final = ()
+
 _METHODS: Final = metastore_pb2.DESCRIPTOR.services_by_name["MetastoreService"].methods_by_name
 
 _ALL_RPCS: Final = (
@@ -99,35 +129,35 @@ _ALL_RPCS: Final = (
     Rpc("FindIndexTemplateMatches", is_read=True),
     Rpc("ListIndexTemplates", is_read=True),
     # Writes. GetClusterIdentity is one because it inserts the identity if it is missing.
-    Rpc("CreateIndex"),
-    Rpc("UpdateIndex"),
-    Rpc("DeleteIndex"),
-    Rpc("StageSplits"),
-    Rpc("PublishSplits"),
-    Rpc("MarkSplitsForDeletion"),
-    Rpc("DeleteSplits"),
-    Rpc("UpdateSplitsDeleteOpstamp"),
-    Rpc("AddSource"),
-    Rpc("UpdateSource"),
-    Rpc("ToggleSource"),
-    Rpc("DeleteSource"),
-    Rpc("ResetSourceCheckpoint"),
-    Rpc("CreateDeleteTask"),
-    Rpc("OpenShards"),
-    Rpc("AcquireShards"),
-    Rpc("DeleteShards"),
-    Rpc("PruneShards"),
-    Rpc("CreateIndexTemplate"),
-    Rpc("DeleteIndexTemplates"),
-    Rpc("GetClusterIdentity"),
-    Rpc("StageMetricsSplits"),
-    Rpc("PublishMetricsSplits"),
-    Rpc("MarkMetricsSplitsForDeletion"),
-    Rpc("DeleteMetricsSplits"),
-    Rpc("StageSketchSplits"),
-    Rpc("PublishSketchSplits"),
-    Rpc("MarkSketchSplitsForDeletion"),
-    Rpc("DeleteSketchSplits"),
+    _write("CreateIndex", WriteQueue.INDEX, _ATOMIC),
+    _write("UpdateIndex", WriteQueue.INDEX, _ATOMIC),
+    _write("DeleteIndex", WriteQueue.INDEX, _ATOMIC),
+    _write("StageSplits", WriteQueue.INDEX, _ATOMIC),
+    _write("PublishSplits", WriteQueue.INDEX, _ATOMIC),
+    _write("MarkSplitsForDeletion", WriteQueue.SPLITS, (InvalidArgument,)),
+    _write("DeleteSplits", WriteQueue.SPLITS, _ATOMIC),
+    _write("UpdateSplitsDeleteOpstamp", WriteQueue.SPLITS, (InvalidArgument,)),
+    _write("AddSource", WriteQueue.INDEX, _ATOMIC),
+    _write("UpdateSource", WriteQueue.INDEX, _ATOMIC),
+    _write("ToggleSource", WriteQueue.INDEX, _ATOMIC),
+    _write("DeleteSource", WriteQueue.INDEX, _ATOMIC),
+    _write("ResetSourceCheckpoint", WriteQueue.INDEX, _ATOMIC),
+    _write("CreateDeleteTask", WriteQueue.INDEX, _ATOMIC),
+    _write("OpenShards", WriteQueue.INDEX, (InvalidArgument, NotFound)),
+    _write("AcquireShards", WriteQueue.SHARDS, _ATOMIC),
+    _write("DeleteShards", WriteQueue.SHARDS, _ATOMIC),
+    _write("PruneShards", WriteQueue.SHARDS, _ATOMIC),
+    _write("CreateIndexTemplate", WriteQueue.INDEX, _ATOMIC),
+    _write("DeleteIndexTemplates", WriteQueue.INDEX, _ATOMIC),
+    _write("GetClusterIdentity", WriteQueue.INDEX, _ATOMIC),
+    _write("StageMetricsSplits", WriteQueue.INDEX, _ATOMIC),
+    _write("PublishMetricsSplits", WriteQueue.INDEX, _ATOMIC),
+    _write("MarkMetricsSplitsForDeletion", WriteQueue.SPLITS, (InvalidArgument,)),
+    _write("DeleteMetricsSplits", WriteQueue.SPLITS, _ATOMIC),
+    _write("StageSketchSplits", WriteQueue.INDEX, _ATOMIC),
+    _write("PublishSketchSplits", WriteQueue.INDEX, _ATOMIC),
+    _write("MarkSketchSplitsForDeletion", WriteQueue.SPLITS, (InvalidArgument,)),
+    _write("DeleteSketchSplits", WriteQueue.SPLITS, _ATOMIC),
 )
 
 RPCS: Final[Mapping[str, Rpc]] = {rpc.name: rpc for rpc in _ALL_RPCS}

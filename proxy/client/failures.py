@@ -56,16 +56,6 @@ _REJECTION_CODES: Final = frozenset(
     {Code.PERMISSION_DENIED, Code.RESOURCE_EXHAUSTED, Code.UNAUTHENTICATED}
 )
 
-# These writes commit in parts. The errors below, which otherwise imply a rollback, can come from a
-# later part.
-_ERRORS_AFTER_PARTIAL_COMMIT: Final[dict[str, tuple[type[errors.MetastoreError], ...]]] = {
-    "MarkSplitsForDeletion": (errors.InvalidArgument,),
-    "MarkMetricsSplitsForDeletion": (errors.InvalidArgument,),
-    "MarkSketchSplitsForDeletion": (errors.InvalidArgument,),
-    "UpdateSplitsDeleteOpstamp": (errors.InvalidArgument,),
-    "OpenShards": (errors.InvalidArgument, errors.NotFound),
-}
-
 
 def may_have_committed(rpc: Rpc, error: errors.MetastoreError) -> bool:
     """Return whether a call that was sent, and then failed with `error`, may have changed data.
@@ -79,7 +69,7 @@ def may_have_committed(rpc: Rpc, error: errors.MetastoreError) -> bool:
     trailers = cause.trailing_metadata() if isinstance(cause, grpc.aio.AioRpcError) else None
     if (NOT_STARTED, "true") in tuple(trailers or ()):
         return False
-    may_be_partial = isinstance(error, _ERRORS_AFTER_PARTIAL_COMMIT.get(rpc.name, ()))
+    may_be_partial = isinstance(error, rpc.errors_after_partial_commit)
     return error.has_unknown_outcome or may_be_partial
 
 

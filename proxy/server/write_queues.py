@@ -20,6 +20,7 @@ from google.protobuf.message import DecodeError
 
 from proxy import errors
 from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.rpcs import WriteQueue
 from proxy.server.request_summary import target_index
 from proxy.server.server_call import QUICKWIT_TIMEOUT_SECONDS, ServerCall
 from proxy.telemetry.metrics import Metrics
@@ -36,21 +37,6 @@ _MAX_DEADLINE_SECONDS: Final = 3600.0
 MAX_WAITING_BYTES: Final = 64 * 1024 * 1024
 # An allowance for the state of a call, apart from its request.
 _CALL_BYTES: Final = 32 * 1024
-
-# These RPCs lock only splits or shards. They have queues of their own, so that they neither wait
-# for the index's row nor delay its publishes.
-_LOCKED_ROWS: Final = {
-    "MarkSplitsForDeletion": "splits",
-    "MarkMetricsSplitsForDeletion": "splits",
-    "MarkSketchSplitsForDeletion": "splits",
-    "DeleteSplits": "splits",
-    "DeleteMetricsSplits": "splits",
-    "DeleteSketchSplits": "splits",
-    "UpdateSplitsDeleteOpstamp": "splits",
-    "AcquireShards": "shards",
-    "DeleteShards": "shards",
-    "PruneShards": "shards",
-}
 
 
 @dataclass(eq=False)
@@ -185,6 +171,6 @@ def _queue_name(call: ServerCall) -> str:
         index_id = target_index(request)
     if index_id is None:
         return call.rpc_name
-    if rows := _LOCKED_ROWS.get(call.rpc_name):
-        return f"the {rows} of index `{index_id}`"
-    return f"index `{index_id}`"
+    if call.method.write_queue is WriteQueue.INDEX:
+        return f"index `{index_id}`"
+    return f"the {call.method.write_queue} of index `{index_id}`"
