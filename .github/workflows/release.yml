@@ -1,6 +1,25 @@
 # Pushing a tag such as v1.2.3 publishes the image and the Helm chart to the repository owner's
 # GitHub registry, signs both, and creates a release from the changelog entry.
 # This workflow has only been linted, and tested with stubs. It has never run on GitHub.
+#
+# For the first release:
+# 1. Publish the whole Git history, because the upgrade tests and the changelog name earlier commits.
+# 2. Use a public repository, or give the Kubernetes job a runner with more than two cores.
+# 3. Push `main`, and tag it only once its workflows are green.
+# 4. After the release, check in the owner's package settings that the image and the chart are public.
+# 5. Try the verification below, and then publish it in the manual.
+#
+# A signature names the repository, workflow and tag, so there is no public key to fetch. With
+# Cosign 3, run this for NAME `metastore-proxy` and `charts/metastore-proxy`. In the registry's
+# address, OWNER is in lowercase.
+#
+#   cosign verify ghcr.io/OWNER/NAME:X.Y.Z \
+#     --certificate-identity https://github.com/OWNER/REPOSITORY/.github/workflows/release.yml@refs/tags/vX.Y.Z \
+#     --certificate-oidc-issuer https://token.actions.githubusercontent.com
+#
+# It fails unless the signature is valid, and otherwise prints the digest as `docker-manifest-digest`.
+# A tag can be moved afterward, so set the chart's `image.digest` to the image's digest, and compare
+# the chart's digest with the one that `helm pull` prints.
 name: Release
 on:
   push:

@@ -64,7 +64,7 @@ def test_only_the_release_job_may_sign() -> None:
                 signers.append((path.name, name))
     assert signers == [("release.yml", "release")]
     # The identity in a signature includes the workflow's path.
-    assert "/.github/workflows/release.yml@refs/tags/v" in (ROOT / "docs/develop.md").read_text()
+    assert "/.github/workflows/release.yml@refs/tags/v" in (WORKFLOWS / "release.yml").read_text()
 
 
 @pytest.mark.slow
