@@ -18,6 +18,7 @@ from proxy.metastore import documents
 from proxy.metastore.index_metadata import FormatVersion
 from proxy.metastore.splits import SplitMetadata, normalize_keys
 from proxy.metastore.statements import statement
+from proxy.postgres.timestamps import POSTGRES_EPOCH_SECONDS
 
 # The select list for a `SplitRow`, with and without the document.
 SPLIT_SCALAR_COLUMNS: Final = statement("splits/columns")
@@ -25,7 +26,6 @@ SPLIT_ROW_COLUMNS: Final = f"{SPLIT_SCALAR_COLUMNS}, split_metadata_json"
 
 # PostgreSQL's binary timestamps count microseconds since 2000-01-01.
 _PACKED_TIMESTAMPS: Final = struct.Struct(">qqq")
-_POSTGRES_EPOCH_SECONDS: Final = 946_684_800
 _MINUS_INFINITY: Final = -(2**63)
 
 _STATES: Final = {
@@ -71,11 +71,11 @@ def render_split(row: SplitRow) -> str:
     if state is None:
         raise errors.JsonDeserializeError("SplitState", f"unknown split state `{row.split_state}`")
     updated_us, created_us, published_us = _PACKED_TIMESTAMPS.unpack(row.packed_timestamps)
-    updated = updated_us // 1_000_000 + _POSTGRES_EPOCH_SECONDS
-    created = created_us // 1_000_000 + _POSTGRES_EPOCH_SECONDS
+    updated = updated_us // 1_000_000 + POSTGRES_EPOCH_SECONDS
+    created = created_us // 1_000_000 + POSTGRES_EPOCH_SECONDS
     published = "null"
     if published_us != _MINUS_INFINITY:
-        published = published_us // 1_000_000 + _POSTGRES_EPOCH_SECONDS
+        published = published_us // 1_000_000 + POSTGRES_EPOCH_SECONDS
     members = _splice_columns(row, created) or _merge_columns(row, created)
     return (
         f'{{"split_state":"{state}","update_timestamp":{updated},'

@@ -21,6 +21,9 @@ INFLATION_WARNING: Final = (
     "this late count can include splits that were merged, so prefer any earlier one in the log"
 )
 _COLUMNS: Final = ("index", "lost documents", "timestamps from", "before", "sources", "note")
+# By default, Quickwit's janitor deletes a replaced split after 32 minutes, shortly after this.
+# The split then looks like a lost one, and a restore brings it back without its file.
+JANITOR_GRACE_SECONDS: Final = 30 * 60
 _UNIX_EPOCH: Final = datetime(1970, 1, 1)  # noqa: DTZ001
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -52,6 +53,14 @@ class SplitGroup(msgspec.Struct, array_like=True, gc=False):
     last_published: int | None
 
 
+@dataclass(slots=True)
+class _IndexLoss:
+    """The missing splits of one index, divided by whether their documents are certainly lost."""
+
+    certain: MissingSplits | None = None
+    uncertain: MissingSplits | None = None
+
+
 class LossCount:
     """One count of what a database lacks. Its size depends only on the number of indexes.
 
@@ -65,28 +74,29 @@ class LossCount:
         self.may_be_inflated = False
         self._started_at = datetime.now(UTC)
         self._missing_index_count = len(missing_indexes)
-        # By index UID, and then by whether the loss is certain.
-        self._indexes: dict[str, dict[bool, MissingSplits]] = {}
+        # By index UID.
+        self._indexes: dict[str, _IndexLoss] = {}
         index_ids = set(map(index_id_of, database_indexes))
         for uid in missing_indexes:
             state = IndexState.RECREATED if index_id_of(uid) in index_ids else IndexState.MISSING
             empty = MissingSplits(index_uid=uid, index_state=state, is_certain=True)
-            self._indexes[uid] = {True: empty}
+            self._indexes[uid] = _IndexLoss(certain=empty)
 
     def add(self, group: SplitGroup) -> None:
         """Count some missing splits."""
-        index = self._indexes.setdefault(group.index_uid, {})
-        is_index_missing = True in index and index[True].index_state is not IndexState.PRESENT
-        is_certain = is_index_missing or not group.may_replace_others
-        before = index.get(is_certain) or MissingSplits(
-            index_uid=group.index_uid, index_state=IndexState.PRESENT, is_certain=is_certain
-        )
-        index[is_certain] = _add_group(before, group)
+        index = self._indexes.setdefault(group.index_uid, _IndexLoss())
+        state = index.certain.index_state if index.certain else IndexState.PRESENT
+        is_certain = state is not IndexState.PRESENT or not group.may_replace_others
+        empty = MissingSplits(index_uid=group.index_uid, index_state=state, is_certain=is_certain)
+        if is_certain:
+            index.certain = _add_group(index.certain or empty, group)
+        else:
+            index.uncertain = _add_group(index.uncertain or empty, group)
 
     @property
     def totals(self) -> DataLoss:
         """The sums over all indexes."""
-        entries = [entry for index in self._indexes.values() for entry in index.values()]
+        entries = list(self._entries(self._indexes))
         uncertain = [entry for entry in entries if self.may_be_inflated or not entry.is_certain]
         return DataLoss(
             indexes=self._missing_index_count,
@@ -126,16 +136,17 @@ class LossCount:
 
         def rank(uid: str) -> tuple[int, int, str]:
             index = self._indexes[uid]
-            certain = index[True].documents if True in index else 0
-            uncertain = index[False].documents if False in index else 0
+            certain = index.certain.documents if index.certain else 0
+            uncertain = index.uncertain.documents if index.uncertain else 0
             return -certain, -uncertain, uid
 
         return sorted(self._indexes, key=rank)
 
-    def _entries(self, uids: Sequence[str]) -> Iterable[MissingSplits]:
+    def _entries(self, uids: Iterable[str]) -> Iterable[MissingSplits]:
         for uid in uids:
-            for is_certain in (True, False):
-                if (entry := self._indexes[uid].get(is_certain)) is not None:
+            index = self._indexes[uid]
+            for entry in (index.certain, index.uncertain):
+                if entry is not None:
                     yield entry
 
 
