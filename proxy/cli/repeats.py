@@ -1,31 +1,23 @@
-"""Commands that reject a repeated option, of which click would keep only the last value."""
+"""Options that reject a repeat, of which click would keep only the last value."""
 
 from __future__ import annotations
 
-from collections import Counter
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 import click
 
-
-class Command(click.Command):
-    """A command whose options can be repeated only if they are flags or have `multiple` set."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments as click does, and then check for repeats."""
-        # The parser consumes its list.
-        remaining = super().parse_args(ctx, args.copy())
-        # Only click's internal parser, which click 9 removes, reports every occurrence.
-        # Workaround for click 8.5.1: see `test_option_with_one_value_cannot_be_repeated`.
-        _, _, occurrences = self.make_parser(ctx).parse_args(args)
-        for option, count in Counter(occurrences).items():
-            takes_one = isinstance(option, click.Option) and not (option.is_flag or option.multiple)
-            if takes_one and count > 1 and not ctx.resilient_parsing:
-                ctx.fail(f"{option.opts[0]} can be given only once")
-        return remaining
+F = TypeVar("F", bound=Callable[..., Any])
 
 
-class Group(Command, click.Group):
-    """A group that applies the same rule to itself and to everything in it."""
+def single_option(*names: str, default: str | None = None, **settings: Any) -> Callable[[F], F]:
+    """Declare an option that takes one value. The arguments are those of `click.option`."""
 
-    command_class = Command
-    group_class = type
+    def only_value(
+        ctx: click.Context, option: click.Parameter, values: tuple[object, ...]
+    ) -> object:
+        if len(values) > 1 and not ctx.resilient_parsing:
+            ctx.fail(f"{option.opts[0]} can be given only once")
+        return values[0] if values else default
+
+    return click.option(*names, multiple=True, callback=only_value, **settings)

@@ -54,14 +54,6 @@ def test_dev_group_includes_the_extras() -> None:
     assert {Requirement(line).name for lines in EXTRAS.values() for line in lines} <= dev
 
 
-def test_click_is_limited_to_versions_with_its_old_parser() -> None:
-    """`proxy.cli.repeats` uses that parser in every command, and click 9 removes it."""
-    (click,) = (item for item in map(Requirement, RUNTIME) if item.name == "click")
-    assert "8.99" in click.specifier
-    assert not click.specifier.contains("9.0.0rc1", prereleases=True)
-    assert "9.0.0" not in click.specifier
-
-
 def test_limit_for_intel_macs_does_not_hold_back_the_image() -> None:
     text = (ROOT / "config/requirements/image.txt").read_text()
     pins = map(Requirement, re.findall(r"^cryptography==[^\\]+", text, re.MULTILINE))
