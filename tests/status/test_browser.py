@@ -10,9 +10,11 @@ from proxy.gossip import reports
 from proxy.problems import Problem, ProblemCode
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
-from proxy.state.cache_status import CacheStatus
+from proxy.state.cache_status import CacheState, CacheStatus, DataLoss, SavedCache
+from proxy.state.loss_details import IndexState, LossDetails, MissingSplits, TimeRange
 from tests.status.support import ScriptedNode, backend, member
 from tests.support.browser import render_page
+from tests.support.documents import ULID_TEXT
 from tests.support.local import address, create_sample_index, local_config, running
 from tests.support.plain import PlainClient
 from tests.support.postgres import ScratchDatabase
@@ -82,4 +84,28 @@ async def test_loading_cache_and_degraded_peers() -> None:
     assert "replica-1 replica ▲ stale 14 s" in page.text("nodes")
     assert page.markup.count('class="limit"') == 1
     assert "health check error '<i>connection refused</i>'" in page.text("diagnostics")
+    assert "<i>" not in page.markup
+
+
+async def test_lost_documents_are_a_table_of_text() -> None:
+    lost = MissingSplits(
+        index_uid=f"logs:{ULID_TEXT}",
+        index_state=IndexState.PRESENT,
+        is_certain=True,
+        documents=5,
+        sources=("<i>kafka</i>",),
+        timestamps=TimeRange(1_700_000_000, 1_700_000_005),
+    )
+    details = LossDetails((lost,), other_indexes=2)
+    saved = SavedCache("/data/saved/cache.sqlite", 1, 60.0, DataLoss(0, 3, 9), details)
+    node = ScriptedNode(Role.READ_REPLICA)
+    node.update(cache=CacheStatus(CacheState.AVAILABLE, saved=(saved,)))
+    async with node.serve() as url:
+        page = await render_page(url)
+
+    assert (
+        "index lost documents timestamps from before sources "
+        "logs 5 2023-11-14T22:13:20Z 2023-11-14T22:13:25Z <i>kafka</i> "
+        "and 2 more index(es), which the log lists"
+    ) in page.text("diagnostics")
     assert "<i>" not in page.markup
