@@ -42,7 +42,8 @@ QUICKWIT_POD: Final = {
 FETCH_SCRIPT: Final = """
 import sys, urllib.request
 body = sys.stdin.buffer.read() or None
-sys.stdout.buffer.write(urllib.request.urlopen(sys.argv[1], body, timeout=60).read())
+request = urllib.request.Request(sys.argv[1], body, {"Content-Type": "application/json"})
+sys.stdout.buffer.write(urllib.request.urlopen(request, timeout=60).read())
 """
 
 
@@ -238,15 +239,32 @@ class Installation:
         command = ("python", "-c", FETCH_SCRIPT, url)
         return json.loads(self.namespace.execute("client", *command, stdin=body))
 
-    def ingest(self, count: int, index_id: str = INDEX_ID, *, commit: str = "force") -> None:
+    def ingest(
+        self, count: int, index_id: str = INDEX_ID, *, commit: str = "force", first: int = 0
+    ) -> None:
         """Ingest documents, and wait until they are published, or only accepted with `auto`."""
         url = _ingest_url(index_id, commit)
-        lines = "".join(json.dumps({"number": number}) + "\n" for number in range(count))
+        numbers = range(first, first + count)
+        lines = "".join(json.dumps({"number": number}) + "\n" for number in numbers)
         wait_until(lambda: self.fetch(url, lines), "the documents are ingested")
 
     def count(self, index_id: str = INDEX_ID, query: str = "*") -> int:
         hits: int = self.fetch(_search_url(index_id, query))["num_hits"]
         return hits
+
+    def numbers(self, index_id: str) -> list[int]:
+        """Return the numbers of a small index's documents, in order and with any duplicates."""
+        hits = self.fetch(_search_url(index_id, max_hits=1000))["hits"]
+        return sorted(hit["number"] for hit in hits)
+
+    def pod_url(self, pod: str) -> str:
+        """Return a pod's HTTP address, which unlike a Service also works while it is not ready."""
+        return f"http://{self.namespace.get(f'pod/{pod}')['status']['podIP']}:7280"
+
+    def problems(self, pod: str) -> set[str]:
+        """Return the codes of the problems that one of our pods reports."""
+        problems = self.fetch(f"{self.pod_url(pod)}/health/readyz?verbose")["problems"]
+        return {problem["code"] for problem in problems}
 
     def status(self, pod: str) -> str:
         """Return the output of `metastore-proxy status`, whatever its exit code."""
@@ -313,7 +331,7 @@ class Installation:
         """
         # Unlike the load, this retries until the index has an open shard.
         self.ingest(1, INGEST_INDEX_ID)
-        pods = self._indexing_pods()
+        pods = self.pod_lifetimes(*INDEXING_COMPONENTS)
         label = f"load{secrets.token_hex(4)}"
         stop_file = f"/tmp/{label}"
         script = Path(ingest_load.__file__).read_text()
@@ -335,18 +353,20 @@ class Installation:
 
         phase = IngestPhase(name, msgspec.json.Decoder(IngestRequest).decode_lines(output.result()))
         self.phases.append(phase)
-        assert self._indexing_pods() == pods
+        assert self.pod_lifetimes(*INDEXING_COMPONENTS) == pods
         assert not phase.errors, f"{phase}: {phase.errors[:5]}"
         wait_until(lambda: count_documents() == len(phase.requests), "all documents are searchable")
 
-    def _indexing_pods(self) -> dict[str, tuple[str, int]]:
-        """Return the UID and restart count of Quickwit's pods other than searchers, by name."""
+    def pod_lifetimes(self, *components: str) -> dict[str, tuple[str, int]]:
+        """Return the UID and restart count of the pods of Quickwit's components, by name."""
         pods = {}
-        for component in INDEXING_COMPONENTS:
-            (name,) = self.quickwit.pods(component)
-            pod = self.namespace.get("pod", name)
-            (container,) = pod["status"]["containerStatuses"]
-            pods[name] = (pod["metadata"]["uid"], container["restartCount"])
+        for component in components:
+            names = self.quickwit.pods(component)
+            assert names, component
+            for name in names:
+                pod = self.namespace.get("pod", name)
+                (container,) = pod["status"]["containerStatuses"]
+                pods[name] = (pod["metadata"]["uid"], container["restartCount"])
         return pods
 
     def _latest_number(self) -> int:
@@ -361,5 +381,6 @@ def _ingest_url(index_id: str, commit: str) -> str:
     return f"http://quickwit-indexer:7280/api/v1/{index_id}/ingest?commit={commit}"
 
 
-def _search_url(index_id: str, query: str = "*") -> str:
-    return f"http://quickwit-searcher:7280/api/v1/{index_id}/search?query={query}&max_hits=1"
+def _search_url(index_id: str, query: str = "*", max_hits: int = 1) -> str:
+    parameters = f"query={query}&max_hits={max_hits}"
+    return f"http://quickwit-searcher:7280/api/v1/{index_id}/search?{parameters}"

@@ -95,6 +95,15 @@ class Server:
         """Delete the pod with its data, but not the Service."""
         self.namespace.kubectl("delete", "pod", self.name, "--now")
 
+    def move_service(self, target: Server) -> None:
+        """Point this server's address at another server."""
+        self.namespace.kubectl("set", "selector", f"service/{self.name}", f"app={target.name}")
+
+    def freeze_wal_sender(self) -> None:
+        """Stop sending WAL to the standby, which does not notice until its receiver times out."""
+        pid = self.query("postgres", "SELECT pid FROM pg_stat_replication")
+        self.namespace.execute(self.name, "sh", "-c", f"kill -STOP {int(pid)}")
+
     def uri(self, user: str) -> str:
         host = f"{self.name}.{self.namespace.name}"
         return f"postgresql://{user}:{PASSWORD}@{host}:5432/quickwit"

@@ -1,4 +1,4 @@
-"""Runs the Kubernetes commands of docs/recovery-containers.md, as they are written."""
+"""Runs the Kubernetes commands of the pages for incidents, as they are written."""
 
 from __future__ import annotations
 
@@ -6,70 +6,36 @@ import os
 import re
 import shlex
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import ClassVar
 
 from tests.docs.pages import ROOT, blocks
 from tests.kubernetes.cluster import CONTEXT_VARIABLE, Namespace, wait_until
-from tests.kubernetes.postgres import VERIFY_FULL
+from tests.kubernetes.postgres import VERIFY_FULL, Server
 from tests.support.programs import find_program
-
-PAGE = ROOT / "docs" / "recovery-containers.md"
 
 
 @dataclass(frozen=True)
 class Runbook:
     """An operator's shell, whose working directory receives the exports."""
 
+    page: ClassVar[Path]
     namespace: Namespace
     directory: Path
+    _used: set[str] = field(default_factory=set, init=False)
 
-    def kill_writers(self) -> None:
-        """Follow step 1."""
-        restarts = self._indexer_restarts()
-        assert "exit code 137" in self._run(_block("--replicas=0"))
-        wait_until(lambda: self._indexer_restarts() > restarts, "the indexer has restarted")
+    def skipped_blocks(self) -> set[str]:
+        """Return the page's Kubernetes code blocks that no step has used yet."""
+        return self._blocks() - self._used
 
-    def save_caches(self) -> list[Path]:
-        """Begin step 2, and return the files. The newest is also available as `backup.sqlite`."""
-        # The pods are listed in alphabetical order.
-        times = re.findall(r"^Exported .* \((.+) UTC\)", self._run(_block("mktemp")), re.MULTILINE)
-        files = sorted(self.directory.glob("exports-*/*.sqlite"))
-        _, newest = max(zip(times, files, strict=True))
-        (self.directory / "backup.sqlite").symlink_to(newest)
-        return files
+    def _blocks(self) -> set[str]:
+        return {block.text for block in blocks(self.page) if "kubectl" in block.text}
 
-    def save_newer_cache(self) -> None:
-        """Save the second file of step 2."""
-        self._run(_block("--live"))
-
-    def check_file(self) -> None:
-        """Finish step 2, which starts the temporary pod."""
-        self._run(_block("kind: Pod"))
-        assert "The file is intact" in self._run(self._for_saved_files(_block("cat > /tmp/")))
-
-    def restore(self) -> None:
-        """Follow step 4, with the second file if there is one."""
-        script = self._for_saved_files(_block("QW_METASTORE_URI")).replace(
-            ":5432/quickwit", f":5432/quickwit{VERIFY_FULL}"
-        )
-        assert VERIFY_FULL in script
-        assert "Nothing was changed" in self._run(script)
-        output = self._run(script.replace("\nEOF", " --yes\nEOF"))
-        assert re.search(r"Restored (\d+) of \1 indexes", output), output
-
-    def start_writers(self) -> None:
-        """Follow step 5."""
-        self._run(_block("--replicas=1"))
-
-    def _for_saved_files(self, script: str) -> str:
-        if (self.directory / "newer.sqlite").exists():
-            return script
-        return script.replace(" --newer /tmp/newer.sqlite", "")
-
-    def _indexer_restarts(self) -> int:
-        (container,) = self.namespace.get("pod/quickwit-indexer-0")["status"]["containerStatuses"]
-        return container["restartCount"]
+    def _block(self, command: str) -> str:
+        (script,) = (text for text in self._blocks() if command in text)
+        self._used.add(script)
+        return script
 
     def _run(self, script: str) -> str:
         context = f"--context={os.environ[CONTEXT_VARIABLE]}"
@@ -90,8 +56,100 @@ class Runbook:
         return result.stdout
 
 
-def _block(command: str) -> str:
-    (script,) = (
-        block.text for block in blocks(PAGE) if "kubectl" in block.text and command in block.text
-    )
-    return script
+class RecoveryRunbook(Runbook):
+    """Restores the database from the caches."""
+
+    page = ROOT / "docs" / "recovery-containers.md"
+
+    def kill_writers(self) -> None:
+        """Follow step 1."""
+        restarts = self._indexer_restarts()
+        assert "exit code 137" in self._run(self._block("--replicas=0"))
+        wait_until(lambda: self._indexer_restarts() > restarts, "the indexer has restarted")
+
+    def save_caches(self) -> list[Path]:
+        """Begin step 2, and return the files. The newest is also available as `backup.sqlite`."""
+        # The pods are listed in alphabetical order.
+        times = re.findall(
+            r"^Exported .* \((.+) UTC\)", self._run(self._block("mktemp")), re.MULTILINE
+        )
+        files = sorted(self.directory.glob("exports-*/*.sqlite"))
+        _, newest = max(zip(times, files, strict=True))
+        (self.directory / "backup.sqlite").symlink_to(newest)
+        return files
+
+    def save_newer_cache(self) -> None:
+        """Save the second file of step 2."""
+        self._run(self._block("--live"))
+
+    def check_file(self) -> None:
+        """Finish step 2, which starts the temporary pod."""
+        self._run(self._block("kind: Pod"))
+        assert "The file is intact" in self._run(self._for_saved_files(self._block("cat > /tmp/")))
+
+    def restore(self) -> None:
+        """Follow step 4, with the second file if there is one."""
+        script = self._for_saved_files(self._block("QW_METASTORE_URI")).replace(
+            ":5432/quickwit", f":5432/quickwit{VERIFY_FULL}"
+        )
+        assert VERIFY_FULL in script
+        assert "Nothing was changed" in self._run(script)
+        output = self._run(_confirmed(script))
+        assert re.search(r"Restored (\d+) of \1 indexes", output), output
+
+    def start_writers(self) -> None:
+        """Follow step 5."""
+        self._run(self._block("--replicas=1"))
+
+    def _for_saved_files(self, script: str) -> str:
+        if (self.directory / "newer.sqlite").exists():
+            return script
+        return script.replace(" --newer /tmp/newer.sqlite", "")
+
+    def _indexer_restarts(self) -> int:
+        (container,) = self.namespace.get("pod/quickwit-indexer-0")["status"]["containerStatuses"]
+        return container["restartCount"]
+
+
+class FailoverRunbook(Runbook):
+    """Promotes the standby, and repairs what that loses."""
+
+    page = ROOT / "docs" / "failover.md"
+
+    def stop_control_plane(self) -> None:
+        """Follow step 1."""
+        self._run(self._block("--replicas=0"))
+        assert not self.namespace.pods("quickwit", "control-plane")
+
+    def promote(self, standby: Server, old_primary: Server) -> None:
+        """Follow step 2, once the old primary database is gone."""
+        (query,) = re.findall(r"```sql\n(.+?)```", self.page.read_text("utf-8"), re.DOTALL)
+        assert all(standby.query("postgres", query).split("|"))
+        assert standby.query("postgres", "SELECT pg_catalog.pg_promote()") == "t"
+        old_primary.move_service(standby)
+
+    def reopen_shards(self) -> str:
+        """Follow step 3, and return the plan."""
+        script = self._block("reopen-shards")
+        plan = self._run(script)
+        assert "Nothing was changed" in plan
+        assert "The database lists every queue" in self._run(_confirmed(script))
+        return plan
+
+    def start_control_plane(self) -> None:
+        """Follow step 4."""
+        self._run(self._block("--replicas=1"))
+
+    def read_logs(self) -> str:
+        """Follow step 5, and return the matching lines."""
+        return self._run(self._block("grep"))
+
+    def export_cache(self, pod: str) -> Path:
+        """Follow step 7, and return the file."""
+        self._run(self._block("cache save").replace("POD", pod))
+        return self.directory / "failover.sqlite"
+
+
+def _confirmed(script: str) -> str:
+    """Add `--yes` to the last command of a here-document."""
+    return script.replace("\nEOF", " --yes\nEOF")

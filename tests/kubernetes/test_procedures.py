@@ -32,7 +32,7 @@ from tests.kubernetes.installation import (
     recipe,
 )
 from tests.kubernetes.quick_start import QuickStart, changed_lines
-from tests.kubernetes.runbook import Runbook
+from tests.kubernetes.runbook import RecoveryRunbook
 from tests.support import client_load
 
 # Receives documents during the recovery, so that the load's expected result does not change.
@@ -572,15 +572,9 @@ def restart_counts_of_readers(main: Installation) -> dict[str, int]:
     }
 
 
-def pod_url(main: Installation, pod: str) -> str:
-    """Return a pod's HTTP address, which unlike a Service also works while it is not ready."""
-    return f"http://{main.namespace.get(f'pod/{pod}')['status']['podIP']}:7280"
-
-
 def wait_until_replicas_report(main: Installation, code: str) -> None:
     def reports(pod: str) -> bool:
-        problems = main.fetch(f"{pod_url(main, pod)}/health/readyz?verbose")["problems"]
-        return any(problem["code"] == code for problem in problems)
+        return code in main.problems(pod)
 
     wait_until(lambda: all(map(reports, main.proxy.pods("read-replica"))), f"all report {code}")
 
@@ -592,7 +586,7 @@ def wait_for_growth(main: Installation, documents: int) -> None:
 
 def test_recovery_of_a_database_that_is_gone(main: Installation, tmp_path: Path) -> None:
     """Killing the indexer must keep its queue. tests/quickwit covers Kafka."""
-    runbook = Runbook(main.namespace, tmp_path)
+    runbook = RecoveryRunbook(main.namespace, tmp_path)
     restarts_before = restart_counts_of_readers(main)
     documents = main.count(GROWING_INDEX_ID)
     main.ingest(3, GROWING_INDEX_ID)
@@ -603,7 +597,7 @@ def test_recovery_of_a_database_that_is_gone(main: Installation, tmp_path: Path)
         main.standby.destroy()
         main.ingest(3, GROWING_INDEX_ID, commit="auto")
         main.keep_searching(10)
-        flush_url = f"{pod_url(main, 'quickwit-indexer-0')}/api/v1/{GROWING_INDEX_ID}/ingest"
+        flush_url = f"{main.pod_url('quickwit-indexer-0')}/api/v1/{GROWING_INDEX_ID}/ingest"
         main.fetch(flush_url, '{"number": 0}')
         main.keep_searching(10)
         assert main.count(GROWING_INDEX_ID) == documents + 3
@@ -626,7 +620,7 @@ def test_recovery_of_a_database_that_is_gone(main: Installation, tmp_path: Path)
 
 def test_recovery_with_a_second_file(main: Installation, tmp_path: Path) -> None:
     """The index has too few splits for a merge, which would duplicate documents."""
-    runbook = Runbook(main.namespace, tmp_path)
+    runbook = RecoveryRunbook(main.namespace, tmp_path)
     documents = main.count(GROWING_INDEX_ID)
     with main.phase("the database emptied, and restored from two files"):
         runbook.save_caches()
@@ -666,7 +660,7 @@ def check_hold(main: Installation, holders: set[str]) -> None:
     wait_until(lambda: "drain is waiting" in main.status(new_pod), "the status reports the wait")
     main.keep_searching(STALLED_ROLLOUT_SECONDS)
     assert main.proxy.pods("read-replica") == dict.fromkeys(holders, True) | {new_pod: False}
-    assert main.fetch(f"{pod_url(main, new_pod)}/status.json")["cache"]["hits"] > 0
+    assert main.fetch(f"{main.pod_url(new_pod)}/status.json")["cache"]["hits"] > 0
 
 
 def delete_saved_caches(main: Installation, holders: set[str]) -> None:
