@@ -19,7 +19,7 @@ from tests.support.processes import NodeProcess
 from tests.support.quickwit import QuickwitProcess
 from tests.support.waiting import until
 
-# Long enough to exceed `proxy.max_lag` and for Quickwit's own readiness checks to fail.
+# Long enough to exceed `proxy.max_lag` and for the readiness checks of Quickwit 0.9 to fail.
 OUTAGE_SECONDS: Final = 60
 # A node sends its first heartbeats in bursts, and reaches this number after five seconds.
 YOUNG_NODE_HEARTBEATS: Final = 200
@@ -62,7 +62,7 @@ async def test_replica_nodes_next_to_quickwit_metastore(
 async def test_searches_stay_fast_when_quickwit_metastore_loses_its_database(
     cluster: Cluster, quickwit: QuickwitLauncher, report: Reporter
 ) -> None:
-    """That node stays ready for 30 s. Waiting for it would make the searches queue up."""
+    """That node stays ready for 30 s or more. Waiting for it would make the searches queue up."""
     defaults = {"proxy": {"probe_interval": "1s"}, "gossip_interval_ms": 1000}
     replicas = [cluster.add_replica(**defaults), cluster.add_replica(**defaults)]
     router = cluster.add_router(**defaults)

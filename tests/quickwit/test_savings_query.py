@@ -20,7 +20,8 @@ HAS_PROBES: Final = "SELECT sum(calls) >= 3 FROM pg_stat_statements WHERE query 
 SEARCH_PERCENT: Final = """
 SELECT sum(total_exec_time) / 10 / extract(epoch FROM now() - min(stats_reset))
 FROM public.pg_stat_statements, public.pg_stat_statements_info
-WHERE query LIKE 'SELECT * FROM %' AND query !~ '<>' AND (calls = $1 OR query ~ 'FROM indexes')
+WHERE query !~ '<>'
+    AND (query LIKE 'SELECT * FROM indexes%' OR query LIKE 'SELECT % FROM "splits"%' AND calls = $1)
 """
 TWO_NODES_PERCENT: Final = 6
 
