@@ -68,7 +68,7 @@ SECTIONS: Final = {
         "Unsupported",
         "TlsError",
     ],
-    "Metrics": ["ClientObserver", "Rpc", "Code"],
+    "Metrics": ["ClientObserver", "Rpc", "WriteQueue", "Code"],
 }
 # Exports without a section. The introduction explains `SplitState`, and only nodes use the others.
 OMITTED_EXPORTS: Final = ("SplitState", "BackendSource", "TlsFiles")
