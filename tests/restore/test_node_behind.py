@@ -295,7 +295,7 @@ async def test_samples_need_no_config_and_can_be_named_twice(run: Run, tmp_path:
 
 def test_advice_about_a_saved_cache_leads_to_the_comparison() -> None:
     for code in (ProblemCode.CACHE_SAVED, ProblemCode.CACHE_WAITING):
-        assert SECTION in CAUSES[code].advice
-        assert "cache compare" in CAUSES[code].advice
+        assert "docs/recovery.md" in CAUSES[code].advice
+        assert "restore" not in CAUSES[code].advice
     for page in (ROOT / "docs" / "recovery.md", ROOT / "config" / "prometheus" / "RUNBOOK.md"):
         assert SECTION in page.read_text("utf-8"), page
