@@ -190,7 +190,8 @@ async def test_installation_checklist_runbook_and_recovery(user, host):
     await user.machine.pair.primary.execute("TRUNCATE splits", database=DATABASE)
     await wait_for_status(host, "cache_waiting")
     await user.ingest()
-    status = await wait_for_status(host, "has lost 2 document(s)")
+    status = await wait_for_status(host, "lost documents")
+    assert re.search(rf"^ +{INDEX_ID} +2 ", status, re.MULTILINE)
     assert "cache_saved" in status
 
     await recover(user, host)

@@ -97,9 +97,7 @@ async def test_upgraded_node_keeps_a_file_whose_data_the_database_lacks(
         await until(lambda: present(cache.status.problem).code is ProblemCode.CACHE_WAITING)
         assert "index" in present(cache.status.problem).detail
         await harness.create_index("new")
-        # The sample is older than the janitor's grace period, so no loss is certain.
-        loss = DataLoss(indexes=1, splits=2, documents=30, uncertain_documents=30)
-        await until_saved(cache, loss)
+        await until_saved(cache, DataLoss(indexes=1, splits=2, documents=30))
 
 
 @every_sample

@@ -97,12 +97,11 @@ class LossCount:
     def totals(self) -> DataLoss:
         """The sums over all indexes."""
         entries = list(self._entries(self._indexes))
-        uncertain = [entry for entry in entries if self.may_be_inflated or not entry.is_certain]
         return DataLoss(
             indexes=self._missing_index_count,
             splits=sum(entry.splits for entry in entries),
             documents=sum(entry.documents for entry in entries),
-            uncertain_documents=sum(entry.documents for entry in uncertain),
+            uncertain_documents=sum(entry.documents for entry in entries if not entry.is_certain),
         )
 
     @property
@@ -116,7 +115,8 @@ class LossCount:
         """Log the totals and then every index, no faster than the log is read."""
         # The time also keeps the lines of a recount from being suppressed as repeats.
         common = {"path": str(path), "counted_at": self._started_at.isoformat()}
-        totals = {"affected_indexes": len(self._indexes), "loss": self.totals.describe()}
+        loss = self.totals.describe(may_be_inflated=self.may_be_inflated)
+        totals = {"affected_indexes": len(self._indexes), "loss": loss}
         if self.may_be_inflated:
             totals["warning"] = INFLATION_WARNING
         await wait_for_room()

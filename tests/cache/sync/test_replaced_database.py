@@ -189,9 +189,9 @@ async def test_old_dump_is_followed_only_after_the_cache_has_been_saved(
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({"num_merge_ops": 1}, "between 120 and 3,220 document(s)"),
-        ({"delete_opstamp": 1}, "between 120 and 3,220 document(s)"),
-        ({}, "with 3,220 document(s)"),
+        ({"num_merge_ops": 1}, "80 to 3,180"),
+        ({"delete_opstamp": 1}, "80 to 3,180"),
+        ({}, "3,180"),
     ],
     ids=["merge", "delete task", "neither"],
 )
@@ -208,7 +208,8 @@ async def test_loss_is_a_range_if_the_database_may_have_the_replaced_splits(
     await harness.publish(uid, "new")
     async with harness.synced_cache() as cache:
         await until(lambda: cache.status.saved and cache.status.saved[0].loss, lambda: cache.status)
-        assert expected in cache.status.saved[0].problem.detail
+        rows = cache.status.saved[0].problem.table.rows
+        assert [row[:2] for row in rows] == [("logs", expected), ("gone", "40")]
 
 
 async def test_saved_file_is_deleted_once_the_database_has_all_of_it(harness: CacheHarness) -> None:
@@ -366,7 +367,7 @@ async def test_node_serves_its_cache_and_reports_the_loss(
         return next((item for item in diagnostics if item["code"] == code), None)
 
     async def reports_counts() -> bool:
-        return "document(s)" in str(await diagnostic(ProblemCode.CACHE_SAVED))
+        return "lost documents" in str(await diagnostic(ProblemCode.CACHE_SAVED))
 
     async def assert_serves_cache() -> None:
         await until(lambda: get("/health/readyz"))
@@ -395,12 +396,11 @@ async def test_node_serves_its_cache_and_reports_the_loss(
         saved = await until(lambda: diagnostic(ProblemCode.CACHE_SAVED))
         (path,) = list_saved_files(harness.file)
         assert saved["severity"] == "error"
-        totals, index = saved["details"]
-        assert index.startswith(f"replica: index `{uid_text(uid)}` has been replaced by a new")
-        assert totals == (
-            f"replica: {path} (last synced 0 min ago): the database lacks 1 index(es) and "
-            "2 split(s) with 2,000 document(s)"
-        )
+        assert saved["details"] == [f"replica: {path} (last synced 0 min ago)"]
+        (table,) = saved["tables"]
+        (row,) = table["rows"]
+        assert row[:2] == ["logs", "2,000"]
+        assert row[-1].startswith("index recreated")
         metrics = await get("/metrics")
         assert "metastore_proxy_cache_saved_files 1.0" in metrics
         assert 'metastore_proxy_cache_saved_missing{kind="documents"} 2000.0' in metrics
