@@ -23,6 +23,7 @@ from tests.bench import (
     read_throughput,
     scaling,
     searcher_latency,
+    shard_check,
     split_table,
     sync_cost,
 )
@@ -48,6 +49,7 @@ DEFAULT_SUITES: Final = {
 SUITES: Final = DEFAULT_SUITES | {
     "large-deployment": large_deployment.run,
     "crash-detection": crash_detection.run,
+    "shard-check": shard_check.run,
 }
 
 
@@ -83,7 +85,7 @@ SUITES: Final = DEFAULT_SUITES | {
 def main(suites: Sequence[str], output: Path, **sizes: int) -> None:
     """Run the given benchmark suites, and fail if a result exceeds its limit.
 
-    By default, all suites run except for crash-detection and large-deployment.
+    By default, all suites run except for crash-detection, large-deployment and shard-check.
 
     Requires Linux and an otherwise idle machine. Quickwit's own node is included if QUICKWIT_BIN
     is set or `quickwit` is on PATH.

@@ -56,7 +56,8 @@ from tests.bench.environment import (
 from tests.bench.load_curves import Load, LoadCurve, Replicas, Server
 from tests.bench.report import Report, console
 from tests.bench.searcher_latency import GOSSIP_INTERVAL_MS, can_search, running_quickwit
-from tests.bench.sizes import sized
+from tests.bench.shard_check import announcing_indexer, insert_shards
+from tests.bench.sizes import IS_SMOKE_RUN, sized
 from tests.support.cluster import Cluster, cluster_with_postgres
 from tests.support.endpoints import read_metric
 from tests.support.postgres import ScratchDatabase, scratch_database
@@ -83,6 +84,7 @@ VISIBILITY_CHECK_INTERVAL_SECONDS: Final = 0.01
 MAX_DELAY_SECONDS: Final = sized(2, smoke=60)
 # PostgreSQL settles on a plan after five executions on each connection.
 WARM_UP_SEARCHES: Final = sized(160, smoke=2)
+_SHARD_SCANS: Final = "SELECT seq_scan + idx_scan FROM pg_stat_user_tables WHERE relname = 'shards'"
 
 
 @dataclass(frozen=True)
@@ -209,6 +211,7 @@ async def run(environment: Environment, report: Report) -> None:
         async with Environment(environment.settings, pair).deploy_custom(TEMPLATE_DATABASE, _fill):
             version = await pair.primary.value("SHOW server_version_num")
         report.add("PostgreSQL's major version", int(version) // 10_000, "")
+        await _report_shard_check(binary, pair, report)
         for number, replicas in itertools.product(range(ROUNDS), Replicas):
             console.print(f"Round {number + 1} of {ROUNDS}: {replicas}")
             async with (
@@ -233,9 +236,33 @@ async def _fill(connection: asyncpg.Connection) -> None:
     await connection.execute(f"DROP INDEX {', '.join(SYNC_INDEXES)}")
     await corpus.insert_indexes(connection, [corpus.LARGE_INDEX])
     await corpus.insert_splits(connection, [corpus.LARGE_INDEX], STANDARD_SPLITS)
+    await insert_shards(connection, [corpus.LARGE_INDEX])
     creator = await connection.fetchval("SELECT tableowner FROM pg_tables WHERE tablename = 'kv'")
     await connection.execute(f"REASSIGN OWNED BY {creator} TO {OWNER}")
     await connection.execute(f"GRANT CREATE ON SCHEMA public TO {OWNER}")
+
+
+async def _report_shard_check(binary: Path, pair: PostgresPair, report: Report) -> None:
+    """Alternate between an indexer and none, without the publishes that would hide its effect."""
+    differences = []
+    async with (
+        scratch_database(pair, template=TEMPLATE_DATABASE) as database,
+        _cluster(binary, database, Replicas.PROXY, report) as cluster,
+    ):
+        cluster.publisher.per_second = 1 / LOAD_TIMEOUT_SECONDS
+        for number in range(ROUNDS):
+            await asyncio.sleep(SETTLING_SECONDS)
+            without = (await _observe_idle(cluster))[Server.PRIMARY]
+            scans = await database.value(_SHARD_SCANS)
+            async with announcing_indexer(cluster.nodes, f"indexer-{number}", [corpus.LARGE_INDEX]):
+                await asyncio.sleep(SETTLING_SECONDS)
+                load = (await _observe_idle(cluster))[Server.PRIMARY]
+            # Only the check reads this table on the primary.
+            assert IS_SMOKE_RUN or await database.value(_SHARD_SCANS) > scans
+            differences.append(load.cpu_percent - without.cpu_percent)
+    rounds = ", ".join(f"{difference:.2f}" for difference in differences)
+    name = f"CPU that the shard check adds to the {Server.PRIMARY}"
+    report.add(name, median(differences), "%", limit=0.2, detail=f"median of {rounds}")
 
 
 def _report_idle_load(report: Report, curves: Curves) -> None:

@@ -41,6 +41,19 @@ def python_build() -> PythonBuild:
     )
 
 
+def cpu_model() -> str:
+    """Return the CPU's name, with its family and model, because a virtual machine's is vague."""
+    lines = Path("/proc/cpuinfo").read_text().splitlines()
+    fields = {
+        key.strip(): value.strip() for key, _, value in (line.partition(":") for line in lines)
+    }
+    if "model name" not in fields:
+        return platform.machine()
+    return (
+        f"{fields['model name']} (family {fields.get('cpu family')}, model {fields.get('model')})"
+    )
+
+
 @dataclass(frozen=True)
 class Result:
     """One measured figure.
@@ -109,6 +122,7 @@ class Report:
             "date": datetime.now(UTC).date(),
             "python": platform.python_version(),
             "python_build": python_build(),
+            "cpu": cpu_model(),
             "cores": os.cpu_count(),
             "results": [
                 {key: value for key, value in asdict(result).items() if key != "limit"}

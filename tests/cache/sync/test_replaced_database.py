@@ -41,7 +41,6 @@ from tests.cache.support import (
 )
 from tests.postgres.support import Network
 from tests.support.caches import outage, until_problem, until_saved, zero_root_page
-from tests.support.documents import uid_text
 from tests.support.local import address, local_config, running
 from tests.support.optional import present
 from tests.support.pairs import TemplatePair
