@@ -270,7 +270,7 @@ async def test_searches_stay_in_the_cache_while_the_only_standby_restarts(cluste
 
     await cluster.pair.standby.stop()
     await until(search_and_count_warnings)
-    assert "If the standby is restarting" in await read_text(node, "/status.txt")
+    assert "Nodes return to a standby" in await read_text(node, "/status.txt")
     # This outlasts the lag limit.
     for _ in range(40):
         await search_and_count_warnings()
