@@ -20,7 +20,7 @@ from tests.postgres.support import Network
 from tests.quickwit import guide
 from tests.quickwit.conftest import QuickwitLauncher, Reporter
 from tests.quickwit.guide import TIMEOUT_SECONDS, Operator, write_program
-from tests.quickwit.incident import FIRST_TIMESTAMP, Feed, Incident
+from tests.quickwit.incident import FIRST_TIMESTAMP, LAST_PUBLISHED_NUMBER, Feed, Incident
 from tests.quickwit.workload import search_numbers
 from tests.support.cluster import DATABASE, Cluster
 from tests.support.endpoints import read_text
@@ -50,7 +50,11 @@ class Failover(Incident):
     prometheus: PrometheusServer
 
     async def last_published(self, feed: Feed) -> int:
-        return max(await search_numbers(self.searcher, feed.index_id), default=-1)
+        # The primary database may be the promoted standby by now.
+        server = self.cluster.pair.primary
+        if server.pid is None:
+            server = self.cluster.pair.standby
+        return await server.value(LAST_PUBLISHED_NUMBER, feed.index_id, database=DATABASE)
 
     async def promote(self) -> None:
         """Step 2, after the primary database has stopped."""
