@@ -1,0 +1,24 @@
+"""An old dump raises the same codes as a failover, but needs a restore."""
+
+from __future__ import annotations
+
+from proxy.problems import Problem, ProblemCode
+from proxy.roles import Role
+from tests.monitoring.definitions import ALERTS
+from tests.status.support import ScriptedNode
+
+
+def test_waiting_cache_comes_first_and_every_loss_leads_to_both_pages() -> None:
+    codes = ["publishes_lost", "shards_missing", "cache_waiting"]
+    node = ScriptedNode(Role.READ_REPLICA)
+    node.update(warnings=[Problem(ProblemCode(code)) for code in codes])
+    diagnostics = node.status_after(1).diagnostics[:3]
+    assert [item.code for item in diagnostics] == codes[::-1]
+    for item in diagnostics:
+        assert "docs/failover.md" in item.advice
+        assert "docs/recovery.md" in item.advice
+
+
+def test_hour_of_a_lost_publish_does_not_hide_a_missing_shard() -> None:
+    (rule,) = (rule for rule in ALERTS if rule["alert"] == "MetastoreProxyShardsMissing")
+    assert rule["expr"].startswith("group by (namespace, job, problem)")
