@@ -68,13 +68,17 @@ class RecoveryRunbook(Runbook):
         wait_until(lambda: self._indexer_restarts() > restarts, "the indexer has restarted")
 
     def save_caches(self) -> list[Path]:
-        """Begin step 2, and return the files. The newest is also available as `backup.sqlite`."""
-        # The pods are listed in alphabetical order.
-        times = re.findall(
-            r"^Exported .* \((.+) UTC\)", self._run(self._block("mktemp")), re.MULTILINE
-        )
+        """Begin step 2, which starts the temporary pod, and return the exports.
+
+        The newest is also available as `backup.sqlite`.
+        """
+        self._run(self._block("mktemp"))
         files = sorted(self.directory.glob("exports-*/*.sqlite"))
-        _, newest = max(zip(times, files, strict=True))
+        self._run(self._block("kind: Pod"))
+        listing = self._run(f"cd exports-*\n{self._block('cache compare')}")
+        times = dict(re.findall(r"^(\S+\.sqlite) .* \((.+) UTC\)", listing, re.MULTILINE))
+        assert times.keys() == {file.name for file in files}, listing
+        newest = max(files, key=lambda file: times[file.name])
         (self.directory / "backup.sqlite").symlink_to(newest)
         return files
 
@@ -83,9 +87,9 @@ class RecoveryRunbook(Runbook):
         self._run(self._block("--live"))
 
     def check_file(self) -> None:
-        """Finish step 2, which starts the temporary pod."""
-        self._run(self._block("kind: Pod"))
-        assert "The file is intact" in self._run(self._for_saved_files(self._block("cat > /tmp/")))
+        """Finish step 2."""
+        script = self._for_saved_files(self._block("for file in backup.sqlite"))
+        assert "The file is intact" in self._run(script)
 
     def restore(self) -> None:
         """Follow step 4, with the second file if there is one."""
