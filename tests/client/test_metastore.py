@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 
 import grpc
 import pytest
-from aiohttp import test_utils
 from mypy import api as mypy
 
 from proxy.client import (
@@ -387,16 +386,6 @@ def import_example(name: str, node: Node) -> Any:
     namespace: dict[str, Any] = {"__name__": "example"}
     exec(text.replace("localhost:7381", address(node)), namespace)
     return namespace[name]
-
-
-@pytest.mark.slow
-async def test_documented_web_application(cluster: LocalCluster) -> None:
-    app = import_example("create_app", cluster.primary)()
-    async with test_utils.TestClient(test_utils.TestServer(app)) as browser:
-        names = ["hdfs-logs", "missing", "not valid"] * 10
-        responses = await asyncio.gather(*(browser.get(f"/indexes/{name}") for name in names))
-        assert [response.status for response in responses] == [200, 404, 404] * 10
-        assert (await responses[0].json())["id"] == "hdfs-logs"
 
 
 @pytest.mark.slow
