@@ -18,6 +18,17 @@ from tests.support.programs import find_program
 Manifest = dict[str, Any]
 Values = dict[str, Any]
 
+PRODUCTION = CHART.parent / "production.yaml"
+
+
+def merge(base: Values, changes: Values) -> Values:
+    """Merge nested values, as Helm does."""
+    merged = dict(base)
+    for key, value in changes.items():
+        is_section = isinstance(value, dict) and isinstance(base.get(key), dict)
+        merged[key] = merge(base[key], value) if is_section else value
+    return merged
+
 
 def helm(*arguments: str | Path, stdin: str = "") -> subprocess.CompletedProcess[str]:
     """Run `helm`, isolated from the user's configuration."""

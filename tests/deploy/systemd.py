@@ -1,4 +1,4 @@
-"""A host for the example units, with its files in a directory and a stand-in for `systemctl`."""
+"""A host for the systemd units, with its files in a directory and a stand-in for `systemctl`."""
 
 from __future__ import annotations
 
@@ -8,45 +8,58 @@ import re
 import signal
 import subprocess
 import sys
-import textwrap
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Self
 
-from tests.docs.pages import ROOT
+from tests.docs.pages import ROOT, blocks
 
 UNIT: Final = ROOT / "config" / "systemd" / "metastore-proxy@.service"
 HEARTBEAT_UNIT: Final = UNIT.with_name("metastore-proxy-heartbeat.service")
 
 _SYSTEM_PATH: Final = re.compile(r"(?<![\w.])/(?=etc/|opt/|usr/local/|var/lib/)")
-# Starts or restarts the unit that is the last argument, with as few variables as systemd would
-# give it.
+# Runs units with as few variables as systemd would give them. The last argument is a unit, or a
+# pattern that matches enabled units.
 _SYSTEMCTL: Final = """#!/bin/bash
-unit=${!#}
-file=/etc/systemd/system/${unit/@*/@}.service
-mkdir -p /var/lib/"$(sed -n 's/^StateDirectory=//p' "$file")"
-command=$(sed -n "s/^ExecStart=//; T; s/%i/${unit#*@}/; p" "$file")
-cd /
-if [ "$1" = restart ]; then
-  pid=$(cat /var/lib/"$unit".pid)
-  kill $pid
-  # An orphan that nothing has reaped yet has no command line.
-  while grep -qs . /proc/$pid/cmdline; do sleep 0.1; done
-fi
-env -i PATH=/usr/bin:/bin $command >> /var/lib/journal 2>&1 < /dev/null &
-echo $! | tee -a /var/lib/pids > /var/lib/"$unit".pid
+enabled=/var/lib/enabled
+mkdir -p $enabled
+cd $enabled
+[ "$1" != enable ] || touch "${!#}"
+[ "$1" = daemon-reload ] || for unit in ${!#}; do
+  if [ "$1" = stop ] || [ "$1" = restart ]; then
+    pid=$(cat $enabled/"$unit")
+    kill $pid
+    # An orphan that nothing has reaped yet has no command line.
+    while grep -qs . /proc/$pid/cmdline; do sleep 0.1; done
+  fi
+  [ "$1" != stop ] || continue
+  file=/etc/systemd/system/${unit/@*/@}.service
+  mkdir -p /var/lib/"$(sed -n 's/^StateDirectory=//p' "$file")"
+  command=$(sed -n "s/^ExecStart=//; T; s/%i/${unit#*@}/; p" "$file")
+  cd /
+  env -i PATH=/usr/bin:/bin $command >> /var/lib/journal 2>&1 < /dev/null &
+  echo $! | tee -a /var/lib/pids > $enabled/"$unit"
+done
 """
+# Records its arguments, because the tests have no package index.
+_PIP: Final = '#!/bin/sh\necho "$*" >> /var/lib/pip.log\n'
 
 
-def header_blocks(unit: Path) -> list[str]:
-    """Return each group of commands in a unit's header."""
-    groups = re.findall(r"(?m)(?:^#   .*\n)+", unit.read_text())
-    return [textwrap.dedent(re.sub(r"(?m)^#", "", group)) for group in groups]
+def guide_script(text: str) -> str:
+    """Return the block of the guides for hosts that contains a text."""
+    pages = (ROOT / "docs" / name for name in ("deploy.md", "operate.md"))
+    (script,) = (block.text for page in pages for block in blocks(page) if text in block.text)
+    return script
+
+
+def service_script(name: str) -> str:
+    """Return the guides' commands that configure and start a service."""
+    return guide_script(f"/{name}.env")
 
 
 class Host:
-    """A host on which the first block of the unit's header has run, except for useradd and pip.
+    """A host on which the guide has installed the software, with stand-ins for pip and useradd.
 
     Attributes:
         directory: The working directory of commands, which has a copy of `config`.
@@ -65,12 +78,13 @@ class Host:
         for file in (*UNIT.parent.iterdir(), *(ROOT / "config").glob("*.yaml")):
             self._write(self.directory / file.relative_to(ROOT), file.read_text())
         self._write(self.path("/usr/local/bin/systemctl"), _SYSTEMCTL)
+        self._write(self.program.with_name("pip"), _PIP)
         self._write(self.program, "")
-        self.program.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m proxy "$@"\n')
+        python = f'PYTHONPATH="{ROOT}" exec "{sys.executable}"'
+        self.program.write_text(f'#!/bin/sh\n{python} -m proxy "$@"\n')
         for name in ("/etc/systemd/system", "/var/lib/metastore-proxy"):
             self.path(name).mkdir(parents=True)
-        installation = header_blocks(UNIT)[0]
-        result = self.run(re.sub(r"(?m)^.*(useradd|venv|pip install).*\n", "", installation))
+        result = self.run(f"useradd() {{ :; }}; python3() {{ :; }}\n{guide_script('useradd')}")
         assert result.returncode == 0, result.stderr
 
     def __enter__(self) -> Self:
@@ -97,6 +111,11 @@ class Host:
             timeout=60,
             check=False,
         )
+
+    def process_ids(self) -> dict[str, int]:
+        """Return the main process of each enabled unit."""
+        files = self.path("/var/lib/enabled").iterdir()
+        return {file.name: int(file.read_text()) for file in files}
 
     def journal(self) -> str:
         """Return the output of all services."""

@@ -7,7 +7,7 @@ from typing import Final
 
 import pytest
 
-from tests.deploy.systemd import HEARTBEAT_UNIT, UNIT, Host, header_blocks
+from tests.deploy.systemd import Host, service_script
 
 FILE: Final = "/etc/metastore-proxy/replica.env"
 
@@ -111,9 +111,11 @@ def test_way_of_saving_makes_no_difference(host: Host, content: bytes) -> None:
     assert (result.stdout, result.stderr) == ("a|2", "logged\n")
 
 
-def test_files_in_the_units_headers_are_valid(host: Host) -> None:
-    blocks = [*header_blocks(UNIT), *header_blocks(HEARTBEAT_UNIT)]
-    files = [block.split("<<'EOF'\n")[1].split("EOF\n")[0] for block in blocks if "EOF" in block]
-    assert len(files) == 3
-    for content in ("", *files):
-        assert start(host, content.encode()).returncode == 0
+@pytest.mark.parametrize("name", ["heartbeat", "metastore", "replica", "router"])
+def test_file_of_the_guides_is_valid(host: Host, name: str) -> None:
+    content = service_script(name).split("<<'EOF'\n")[1].split("EOF\n")[0]
+    assert start(host, content.encode()).returncode == 0
+
+
+def test_empty_file_is_valid(host: Host) -> None:
+    assert start(host, b"").returncode == 0

@@ -12,7 +12,7 @@ from typing import Final
 import pytest
 from ruamel.yaml import YAML
 
-from tests.deploy.helm import Manifest, Values, find_manifest, main_container, pod_spec, render
+from tests.deploy.helm import Manifest, Values, main_container, pod_spec, render
 from tests.deploy.test_chart import DEFAULT_CONTAINER, validate
 from tests.docs.pages import PAGES, ROOT, blocks
 from tests.support.backups import BACKUP
@@ -141,15 +141,3 @@ def test_restore_accepts_the_recovery_pods_environment(
 
     assert "The file is intact" in restore()
     assert "Restored 1 of 1" in restore("--yes", QW_METASTORE_URI=fresh_database.primary_uri)
-
-
-def test_upgrade_from_0_8_uses_the_charts_job(tmp_path: Path) -> None:
-    (tmp_path / "config").symlink_to(ROOT / "config")
-    (tmp_path / "values.yaml").write_text(json.dumps(ENVIRONMENT))
-    job = create_from_guide("templates/migration.yaml", tmp_path)
-
-    migration = {"enabled": True, "database": {"uriSecret": {"name": "metastore-proxy-migration"}}}
-    values = ENVIRONMENT | {"metastore": {"enabled": True, "migration": migration}}
-    expected = find_manifest(render(values), "Job")
-    container = main_container(expected) | {"args": ["migrate", "--upgrade-from-0.8"]}
-    assert pod_spec(job) == pod_spec(expected) | {"containers": [container]}

@@ -1,4 +1,4 @@
-"""Tests for the example systemd units, and for the commands in their headers."""
+"""Tests for the systemd units, and for the guides' commands that install and upgrade them."""
 
 from __future__ import annotations
 
@@ -9,16 +9,14 @@ import stat
 import subprocess
 import tempfile
 from configparser import ConfigParser
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from proxy.config.model import ProxySettings
 from tests.deploy.containers import ROOT
-from tests.deploy.systemd import HEARTBEAT_UNIT, UNIT, Host, header_blocks
+from tests.deploy.systemd import HEARTBEAT_UNIT, UNIT, Host, guide_script, service_script
 from tests.docs.machine import documentation_sandbox
-from tests.docs.pages import blocks
 from tests.support.programs import find_program
 from tests.support.waiting import until
 
@@ -41,12 +39,25 @@ def test_restart_delay_keeps_four_nodes_below_the_fatal_start_count() -> None:
     assert 4 * DEAD_MEMBER_SECONDS / delay_seconds < FATAL_START_COUNT
 
 
-def test_header_has_the_variables_of_the_guide() -> None:
-    variable = re.compile(r"\bQW_\w+=\S+")
-    guide = [block.text for block in blocks(ROOT / "docs" / "deploy.md")]
-    expected = [variable.findall(text) for text in guide if "metastore-proxy run" in text]
-    _, replica, router, _ = header_blocks(UNIT)
-    assert [variable.findall(replica), variable.findall(router)] == expected
+@pytest.mark.parametrize("name", ["heartbeat", "metastore", "replica", "router"])
+def test_no_service_gets_the_owners_uri(name: str) -> None:
+    assert set(re.findall(r"://(\w+)", service_script(name))) <= {"quickwit_ro", "quickwit_rw"}
+
+
+def test_upgrade_installs_what_the_installation_does() -> None:
+    command = re.compile(r"(?:/opt/\S+/pip install|install -m) [^&)\n]*[^&)\s]")
+    installed = command.findall(guide_script("useradd"))
+    assert len(installed) == 4
+    assert sorted(command.findall(guide_script("systemctl stop"))) == sorted(installed)
+
+
+def test_upgrade_outside_of_a_clone_changes_nothing(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    script = "systemctl() { echo called; }; mkdir -p other/build && cd other\n"
+    result = host.run(f"{script}{guide_script('systemctl stop')}")
+    assert result.returncode != 0
+    assert result.stdout == ""
+    assert (host.directory / "other" / "build").exists()
 
 
 @pytest.mark.parametrize(
@@ -78,40 +89,37 @@ def test_command_has_the_nodes_user_and_none_of_the_callers_variables() -> None:
 
 
 @pytest.mark.slow
-async def test_headers_start_working_services_and_export_the_cache(tmp_path: Path) -> None:
-    guides = [
-        block
-        for page in ("deploy.md", "postgresql.md", "operate.md")
-        for block in blocks(ROOT / "docs" / page)
-    ]
-    (migrate,) = (block for block in guides if "' metastore-proxy migrate\n" in block.text)
-    (users,) = (block for block in guides if "-f config/postgres/roles.sql" in block.text)
-    (metastore,) = (block for block in guides if "config/metastore.yaml" in block.text)
-    _, replica, router, commands = header_blocks(UNIT)
-    (heartbeat,) = header_blocks(HEARTBEAT_UNIT)
+async def test_services_work_and_survive_an_upgrade(tmp_path: Path) -> None:
     async with documentation_sandbox() as machine:
-        # The primary node stands in for Quickwit's metastore, which writes no heartbeat.
-        without_heartbeat = f"QW_PROXY_HEARTBEAT_INTERVAL=none {metastore.text}"
-        for block in (migrate, users, replace(metastore, text=without_heartbeat)):
-            await machine.run(block)
+        await machine.prepare_database()
         with Host(tmp_path, localize=machine.localize) as host:
-            for script in (heartbeat, replica.replace("//quickwit:", "//quickwit_ro:"), router):
+            # The primary node stands in for Quickwit's metastore, which writes no heartbeat.
+            without_heartbeat = "QW_PROXY_HEARTBEAT_INTERVAL=none\nQW_CLUSTER_ID"
+            metastore = service_script("metastore").replace("QW_CLUSTER_ID", without_heartbeat)
+            for script in (metastore, *map(service_script, ("heartbeat", "replica", "router"))):
                 result = host.run(script)
                 assert result.returncode == 0, result.stderr
             await until(lambda: "writing the heartbeat" in host.journal(), host.journal, timeout=60)
-            await machine.wait_until_healthy()
+            await machine.wait_until_healthy(host.journal)
             await machine.create_sample_index()
+            for file in host.path("/etc/metastore-proxy").iterdir():
+                assert stat.S_IMODE(file.stat().st_mode) == 0o640, file
+            (cache,) = host.path("/var/lib/metastore-proxy/qwdata").rglob("*.sqlite")
+            inode = cache.stat().st_ino
+            old_processes = host.process_ids()
 
-            result = host.run(commands)
-            assert result.returncode == 0, result.stderr
-            assert "replica-1" in result.stdout
-            assert "Exported 1 index and " in result.stderr
+            for text in ("systemctl stop", "systemctl start"):
+                result = host.run(guide_script(text))
+                assert result.returncode == 0, result.stderr
+            await machine.wait_until_healthy(host.journal)
+            assert host.process_ids().keys() == old_processes.keys()
+            assert set(host.process_ids().values()).isdisjoint(old_processes.values())
+            assert cache.stat().st_ino == inode
+
+            assert "replica-1" in host.run("metastore-proxy-as replica status").stdout
             assert host.run("metastore-proxy-as router status").returncode == 0
-            assert list(host.path("/var/lib/metastore-proxy/qwdata").rglob("*.sqlite"))
-
-            backup = host.directory / "backup.sqlite"
-            assert stat.S_IMODE(backup.stat().st_mode) == 0o600
-            assert host.run(commands).returncode != 0, "an earlier export must not be replaced"
+            result = host.run("metastore-proxy-as replica cache save - > backup.sqlite")
+            assert "Exported 1 index and " in result.stderr
             assert "The file is intact" in host.run("metastore-proxy restore backup.sqlite").stdout
 
 

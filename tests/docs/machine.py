@@ -1,7 +1,7 @@
 """A sandbox with a checkout and a PostgreSQL pair, for running the documentation's examples.
 
 Examples run verbatim, except that all hosts and listen addresses are mapped to loopback, and
-documented ports such as 7280 are mapped to free ones. The primary node from the deployment guide
+documented ports such as 7280 are mapped to free ones. The primary node from the operations guide
 takes the place of Quickwit.
 """
 
@@ -12,7 +12,7 @@ import re
 import shutil
 import signal
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -24,7 +24,7 @@ import msgspec
 from proxy.cli.demo.processes import ChildProcess, free_port
 from proxy.postgres.schema import SYNC_INDEXES
 from proxy.status.model import Status
-from tests.docs.pages import ROOT, Block
+from tests.docs.pages import ROOT, Block, blocks
 from tests.support.local import create_sample_index
 from tests.support.plain import wait_for_cache_sync
 from tests.support.postgres import create_schema
@@ -61,7 +61,7 @@ class Machine:
         """Replace the documented hosts and ports with local ones."""
         text = text.replace("primary:5432", f"127.0.0.1:{self.pair.primary.port}")
         text = text.replace("replica:5432", f"127.0.0.1:{self.pair.standby.port}")
-        text = re.sub(r"(quickwit|replica|router)-host|0\.0\.0\.0", "127.0.0.1", text)
+        text = re.sub(r"(quickwit|replica|router|searcher)-host|0\.0\.0\.0", "127.0.0.1", text)
         return re.sub(r"\b7[2-5]8[01]\b", lambda match: str(self._port(match[0])), text)
 
     def _port(self, documented: str) -> int:
@@ -114,7 +114,17 @@ class Machine:
         await self.pair.primary.execute(f"CREATE DATABASE {name} OWNER quickwit")
         await self.pair.wait_caught_up()
 
-    async def wait_until_healthy(self) -> None:
+    async def prepare_database(self) -> None:
+        """Create the users and the sync indexes, as the guide for hosts does."""
+        guide = blocks(ROOT / "docs" / "deploy.md")
+        for command, success in (
+            ("roles.sql", "The users have access"),
+            ("metastore-proxy migrate", "deferred migrations: applied"),
+        ):
+            (block,) = (block for block in guide if command in block.text)
+            assert success in await self.run(block)
+
+    async def wait_until_healthy(self, read_log: Callable[[], str]) -> None:
         """Wait until all nodes report no diagnostic."""
         ports = [self._port(port) for port in self._ports if port.endswith("0")]
 
@@ -130,9 +140,7 @@ class Machine:
             return True
 
         async with aiohttp.ClientSession() as http:
-            await until(
-                is_healthy, (self._directory / "nodes.log").read_text, timeout=_TIMEOUT_SECONDS
-            )
+            await until(is_healthy, read_log, timeout=_TIMEOUT_SECONDS)
 
     async def create_sample_index(self) -> None:
         """Create the index `hdfs-logs`, with splits."""

@@ -56,13 +56,19 @@ def blocks(page: Path) -> list[Block]:
 def installation_commands() -> list[str]:
     """Return the commands of the Kubernetes guide's installation, with their here-documents.
 
-    The preview of step 4 is omitted, because it only wraps that step's command.
+    The preview of step 5 is omitted, because it only wraps that step's command.
     """
     _, section = KUBERNETES_GUIDE.read_text("utf-8").split("\n## Install\n")
     steps, _, _ = section.partition("\n## ")
     texts = (match[3] for match in _BLOCK.finditer(steps))
     script = "".join(text for text in texts if "YOUR_COMMAND" not in text).replace("\\\n", "")
-    return re.findall(r".+<<'EOF'\n(?s:.+?)\nEOF|.+", script)
+    return re.findall(r".+<<'EOF'.*\n(?s:.+?)\nEOF|.+", script)
+
+
+def installation_command(text: str) -> str:
+    """Return the command of the Kubernetes guide's installation that contains a text."""
+    (command,) = {command for command in installation_commands() if text in command}
+    return command
 
 
 def prose(page: Path) -> str:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from proxy.config import load_config
+from tests.deploy.systemd import Host, service_script
 from tests.docs.machine import Machine, documentation_sandbox
 from tests.docs.pages import PAGES, ROOT, Block, blocks
 from tests.support.programs import find_program
@@ -24,20 +25,23 @@ RUNNABLE_BLOCKS = [
 TRIAL_BLOCKS = [block for block in RUNNABLE_BLOCKS if block.page == "docs/try.md"]
 GUIDE_BLOCKS = [block for block in RUNNABLE_BLOCKS if block not in TRIAL_BLOCKS]
 CONFIG_BLOCKS = [block for block in BLOCKS if block.language == "yaml" and not block.needs]
-# Blocks that contain one of these run first, in page order, because the others depend on them.
-SETUP_COMMANDS = ("' metastore-proxy migrate\n", "roles.sql", "metastore-proxy run")
 
 
 @pytest.fixture(scope="module")
-async def machine() -> AsyncIterator[Machine]:
+async def machine(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Machine]:
     """A sandbox with all documented nodes running and a sample index."""
     async with documentation_sandbox() as machine:
-        for block in GUIDE_BLOCKS:
-            if any(command in block.text for command in SETUP_COMMANDS):
-                await machine.run(block)
-        await machine.wait_until_healthy()
-        await machine.create_sample_index()
-        yield machine
+        await machine.prepare_database()
+        with Host(tmp_path_factory.mktemp("host"), localize=machine.localize) as host:
+            for name in ("metastore", "replica", "router"):
+                result = host.run(service_script(name))
+                assert result.returncode == 0, result.stderr
+            for block in GUIDE_BLOCKS:
+                if "metastore-proxy run" in block.text:
+                    await machine.run(block)
+            await machine.wait_until_healthy(host.journal)
+            await machine.create_sample_index()
+            yield machine
 
 
 @pytest.mark.parametrize("block", GUIDE_BLOCKS, ids=str)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import stat
 import subprocess
 from pathlib import Path
 from typing import Final
@@ -17,7 +16,7 @@ TEXTS: Final = {
     for path in (*PAGES, *(ROOT / "config").rglob("*"))
     if path.suffix in (".md", ".txt", ".yaml")
 }
-PROGRAMS: Final = ("apt", "initdb", "kubectl", "metastore-proxy", "pg_dump", "pg_isready", "psql")
+PROGRAMS: Final = ("helm", "kubectl", "metastore-proxy", "pg_dump", "psql")
 TLS_PARAMETERS: Final = "?sslmode=verify-full&sslrootcert=/ca.crt"
 ROLLBACK: Final = "helm rollback quickwit REVISION -n quickwit"
 
@@ -68,7 +67,7 @@ def test_failed_change_to_quickwit_is_rolled_back_before_the_next() -> None:
     assert find_block("helm rollback quickwit").strip() == ROLLBACK
     assert "listed as `deployed` as `REVISION`" in TEXTS[KUBERNETES_OPERATIONS]
     for page, heading in (
-        (KUBERNETES_GUIDE, "4c. Deploy the change"),
+        (KUBERNETES_GUIDE, "5c. Deploy the change"),
         (KUBERNETES_OPERATIONS, "A searcher does not start"),
         (KUBERNETES_OPERATIONS, "Uninstall"),
     ):
@@ -125,26 +124,9 @@ def test_psql_does_not_fall_back_to_the_default_database(tmp_path: Path, text: s
 
 
 @pytest.mark.parametrize("status", [0, 1])
-def test_upgrade_from_0_8_needs_a_private_backup(tmp_path: Path, status: int) -> None:
-    """pg_dump refuses a newer server, and the migration cannot be undone."""
-    script = find_block("migrate --upgrade-from-0.8")
-    calls = record_calls(script, tmp_path, pg_dump=f'touch "$3"; exit {status}')
-    assert any("migrate" in call for call in calls) == (status == 0)
-    (dump,) = tmp_path.glob("*.dump")
-    assert stat.S_IMODE(dump.stat().st_mode) == 0o600
-
-
-@pytest.mark.parametrize("has_server", [False, True])
-def test_new_primary_leaves_an_existing_server_alone(tmp_path: Path, has_server: bool) -> None:
-    if has_server:
-        (tmp_path / "postgresql").mkdir()
-        (tmp_path / "running").touch()
-    script = find_block("apt install").replace("/etc/", "./").partition("export PATH")[0]
-    script += find_block("initdb")
-    stubs = dict.fromkeys(("install", "service", "su"), "")
-    calls = record_calls(script, tmp_path, pg_isready="ls running", postgres="> running", **stubs)
-    for program in ("service", "psql"):
-        assert any(call.startswith(program) for call in calls) != has_server
+def test_caches_are_deleted_only_once_the_release_is_gone(tmp_path: Path, status: int) -> None:
+    calls = record_calls(find_block("helm uninstall"), tmp_path, helm=f"exit {status}")
+    assert any("persistentvolumeclaims" in call for call in calls) == (status == 0)
 
 
 def test_search_only_trial_changes_no_existing_release() -> None:

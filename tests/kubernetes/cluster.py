@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from tests.deploy.helm import Manifest, Values
+from tests.deploy.helm import Manifest, Values, merge
 from tests.support.programs import find_program
 
 CONTEXT_VARIABLE: Final = "METASTORE_PROXY_KUBE_CONTEXT"
@@ -125,15 +125,6 @@ class Namespace:
             return not any("deletionTimestamp" in pod["metadata"] for pod in pods)
 
         wait_until(has_no_terminating_pods, "the old pods are gone")
-
-
-def merge(base: Values, changes: Values) -> Values:
-    """Merge nested values, as Helm does."""
-    merged = dict(base)
-    for key, value in changes.items():
-        is_section = isinstance(value, dict) and isinstance(base.get(key), dict)
-        merged[key] = merge(base[key], value) if is_section else value
-    return merged
 
 
 @dataclass

@@ -19,13 +19,8 @@ from tests.kubernetes.cluster import (
     run,
     wait_until,
 )
-from tests.kubernetes.installation import (
-    STORAGE_MOUNTS,
-    IngestPhase,
-    Installation,
-    Phase,
-    SharedStorage,
-)
+from tests.kubernetes.installation import IngestPhase, Installation, Phase
+from tests.kubernetes.storage import STORAGE_MOUNTS, SharedStorage
 
 PHASES: Final[list[Phase | IngestPhase]] = []
 NAMESPACES: Final[list[Namespace]] = []
@@ -57,8 +52,8 @@ def create_installation() -> Iterator[Callable[[str], Installation]]:
         # A new node keeps its `not-ready` taint for a few seconds after it has become ready.
         wait_until(untainted_nodes, "the cluster has a node without taints")
         node = untainted_nodes()[0]
-        storage = SharedStorage(node, f"/var/lib/{prefix}")
         owner = create_namespace("storage", "privileged")
+        storage = SharedStorage(node, f"/var/lib/{prefix}", owner)
         stack.enter_context(storage.claim(owner))
         container = {"image": PROXY_IMAGE, "command": ["sleep", "infinity"]}
         owner.start_pod(

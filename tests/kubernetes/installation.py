@@ -29,6 +29,7 @@ from tests.kubernetes.cluster import (
     wait_until,
 )
 from tests.kubernetes.postgres import CA_VALUES, VERIFY_FULL, Server, create_certificates
+from tests.kubernetes.storage import STORAGE_MOUNTS, SharedStorage
 
 INDEX_ID: Final = "docs"
 # Receives the ingest load, so that the search load's expected result does not change.
@@ -116,46 +117,6 @@ class IngestPhase:
         return f"{text}; the slowest took {slowest:.2f} s"
 
 
-@dataclass(frozen=True)
-class SharedStorage:
-    """A directory on one Kubernetes node, used in place of object storage."""
-
-    node: str
-    path: str
-
-    @property
-    def pod_fields(self) -> Values:
-        """Fields with the same name and format in a pod spec and in Quickwit's values."""
-        requirement = {"key": "metadata.name", "operator": "In", "values": [self.node]}
-        terms = {"nodeSelectorTerms": [{"matchFields": [requirement]}]}
-        return {
-            "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}},
-            "volumes": [{"name": "shared", "persistentVolumeClaim": {"claimName": "shared"}}],
-        }
-
-    @contextmanager
-    def claim(self, namespace: Namespace) -> Iterator[None]:
-        """Provide the directory as a claim, because a `restricted` pod cannot use `hostPath`."""
-        size = {"storage": "1Gi"}
-        common = {"accessModes": ["ReadWriteMany"], "storageClassName": ""}
-        volume = {
-            "capacity": size,
-            "hostPath": {"path": self.path, "type": "DirectoryOrCreate"},
-            "claimRef": {"namespace": namespace.name, "name": "shared"},
-        }
-        namespace.apply("PersistentVolume", namespace.name, spec=common | volume)
-        try:
-            claim = {"resources": {"requests": size}, "volumeName": namespace.name}
-            namespace.apply("PersistentVolumeClaim", "shared", spec=common | claim)
-            yield
-        finally:
-            # Kubernetes keeps the volume until its claim has gone with the namespace.
-            namespace.kubectl("delete", "persistentvolume", namespace.name, "--wait=false")
-
-
-STORAGE_MOUNTS: Final = [{"name": "shared", "mountPath": "/shared"}]
-
-
 class Installation:
     """The two releases of a Quickwit cluster. Nothing is installed until they are upgraded.
 
@@ -168,6 +129,7 @@ class Installation:
         self, namespace: Namespace, storage: SharedStorage, phases: list[Phase | IngestPhase]
     ) -> None:
         self.namespace = namespace
+        self.storage = storage
         self.phases = phases
         self.documents = 0
         self.primary = Server(namespace, "primary")

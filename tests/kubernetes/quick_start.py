@@ -10,16 +10,17 @@ import subprocess
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
 
-from proxy import __version__
+from ruamel.yaml import YAML
+
+from tests.deploy.helm import PRODUCTION, Values, merge
 from tests.deploy.values_schema import CHART
 from tests.docs.pages import (
     KUBERNETES_GUIDE,
     KUBERNETES_OPERATIONS,
     ROOT,
     blocks,
-    installation_commands,
+    installation_command,
     prose,
 )
 from tests.kubernetes.cluster import (
@@ -32,10 +33,9 @@ from tests.kubernetes.cluster import (
     Namespace,
     image_values,
 )
+from tests.kubernetes.installation import Installation
 from tests.kubernetes.postgres import PASSWORD
 from tests.support.programs import find_program
-
-MAX_COMMANDS: Final = 6
 
 
 def _find_in_guide(text: str) -> str:
@@ -45,7 +45,7 @@ def _find_in_guide(text: str) -> str:
 
 
 def create_users_script(pod: str, database: str) -> str:
-    """Return the first command of the production checklist, for the owner from roles.sql."""
+    """Return the command of step 1, for the owner from roles.sql."""
     script = _find_in_guide("roles.sql").replace("POSTGRES_POD", pod)
     return script.replace("'DATABASE'", database).replace("'USER'", "quickwit_owner")
 
@@ -70,8 +70,8 @@ def save_values_command(file: Path) -> str:
 
 
 def upgrade_command(chart: str | Path, version: str, values: Path, copy: Path) -> str:
-    """Return the command of step 4, with its placeholders filled in."""
-    command = installation_commands()[4]
+    """Return the command of step 5, with its placeholders filled in."""
+    command = installation_command("YOUR_CHART")
     arguments = {"CHART": chart, "VERSION": version, "VALUES": values, "COPY": copy}
     for name, value in arguments.items():
         assert f"YOUR_{name}" in command
@@ -93,42 +93,56 @@ def changed_lines(preview: str, sign: str) -> list[str]:
 
 @dataclass(frozen=True)
 class QuickStart:
-    """A shell in a clone of the repository, for a Quickwit release in `namespace`."""
+    """A shell in a clone of the repository, for an installation that has Quickwit's release."""
 
-    namespace: Namespace
+    installation: Installation
+
+    @property
+    def namespace(self) -> Namespace:
+        return self.installation.namespace
+
+    def create_users(self) -> str:
+        """Follow step 1, and return the output."""
+        return self._run(create_users_script("primary", "quickwit"))
 
     def install(
-        self, database: str, timeout: int = TIMEOUT_SECONDS, servers_in: Namespace | None = None
+        self,
+        database: str = "quickwit",
+        timeout: int = TIMEOUT_SECONDS,
+        servers_in: Namespace | None = None,
     ) -> None:
-        """Follow steps 1 and 2. The cluster already has the image, from the same Dockerfile.
+        """Follow steps 2 and 3. The cluster already has the image, from the same Dockerfile.
 
         Args:
             servers_in: The namespace of the PostgreSQL servers, if it is not Quickwit's.
         """
-        commands = installation_commands()
-        assert len(commands) <= MAX_COMMANDS
-        build, create_secret, install, *_ = commands
-        assert re.match("docker build --push .*-f config/docker/Dockerfile ", build)
-        create_secret = _fill_in_uri(create_secret, database)
+        assert " -f config/docker/Dockerfile " in installation_command("docker build --push")
+        create_secret = _fill_in_uri(installation_command("create secret"), database)
         if servers_in is not None:
             create_secret = create_secret.replace(":5432", f".{servers_in.name}:5432")
         self._run(create_secret)
-        image = image_values(PROXY_IMAGE)
-        install = install.replace("registry.example.org/metastore-proxy", image["repository"])
-        if image["tag"] != __version__:
-            install += f" --set image.tag={image['tag']}"
-        self._run(f"{install} --timeout={timeout}s")
+        self.installation.storage.provide_cache_volumes(self.namespace)
+        self._run_with_values(f"{installation_command('helm install')} --timeout={timeout}s", {})
 
-    def create_sync_indexes(self) -> str:
-        """Follow step 3, and return the output."""
-        return self._run(installation_commands()[3])
+    def create_sync_indexes(self, database: str = "quickwit") -> str:
+        """Follow step 4, and return the output of `migrate`."""
+        return self._run(_fill_in_uri(installation_command("proxy migrate"), database))
+
+    def upgrade(self, changes: Values) -> None:
+        """Run the guide's upgrade, with changes to the production values."""
+        self._run_with_values(_find_in_guide("helm upgrade metastore-proxy"), changes)
+        self.namespace.wait_for_rollouts()
+
+    def uninstall(self) -> None:
+        """Run the guide's commands that delete the release, its volumes and its Secret."""
+        self._run(_find_in_guide("helm uninstall"))
 
     def turn_setting_on(self) -> str:
-        """Follow step 4, and return its preview."""
+        """Follow step 5, and return its preview."""
         return self._deploy_quickwit(is_on=True)
 
     def turn_setting_on_with_missing_image(self, timeout: int) -> None:
-        """Follow step 4 with an init container that cannot start, which raises `CommandError`."""
+        """Follow step 5 with an init container that cannot start, which raises `CommandError`."""
         self._deploy_quickwit(is_on=True, image="registry.invalid/quickwit:0", timeout=timeout)
 
     def roll_back_quickwit(self, revision: str) -> None:
@@ -157,17 +171,11 @@ class QuickStart:
         _, value = output.splitlines()[-1].split(":")
         return {"true": True, "false": False}[value.strip()]
 
-    def store_new_uris(self) -> None:
-        """Follow step 2 of the production checklist."""
-        self._run(_find_in_guide("patch secret"))
-
-    def create_users(self, database: str) -> str:
-        """Follow the production checklist, and return the output."""
-        return self._run(create_users_script("primary", database))
-
-    def create_sync_indexes_as_owner(self, database: str) -> str:
-        """Follow the Kubernetes guide, and return the output."""
-        return self._run(_fill_in_uri(_find_in_guide("QW_METASTORE_URI='"), database))
+    def add_new_uris(self) -> None:
+        """Add the keys of step 2 to an earlier installation's Secret, as the changelog says."""
+        _, *lines, _ = _fill_in_uri(installation_command("create secret"), "quickwit").splitlines()
+        uris = dict(line.split("=", 1) for line in lines)
+        self.namespace.apply("Secret", "metastore-proxy", stringData=uris)
 
     def preview_upgrade(self) -> str:
         """Return the manifests that the guide's upgrade would apply without a values file."""
@@ -175,8 +183,17 @@ class QuickStart:
         return self._run(command)
 
     def check_status(self) -> str:
-        """Follow step 5, and return the output."""
-        return self._run(installation_commands()[5])
+        """Follow step 6, and return the output."""
+        return self._run(installation_command("helm test"))
+
+    def _run_with_values(self, command: str, changes: Values) -> None:
+        """Run a command with a copy of production.yaml that names the cluster's image."""
+        values = merge(YAML(typ="safe").load(PRODUCTION), {"image": image_values(PROXY_IMAGE)})
+        with tempfile.TemporaryDirectory() as directory:
+            file = Path(directory, "values.yaml")
+            file.write_text(json.dumps(merge(values, changes)))
+            assert "-f values.yaml" in command
+            self._run(command.replace("-f values.yaml", f"-f {shlex.quote(str(file))}"))
 
     def _deploy_quickwit(
         self,

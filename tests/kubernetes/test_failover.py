@@ -47,8 +47,8 @@ def cluster(create_installation: Callable[[str], Installation]) -> Iterator[Inst
     cluster.namespace.kubectl(
         "rollout", "status", "deployment/quickwit-metastore", f"--timeout={TIMEOUT_SECONDS}s"
     )
-    quick_start = QuickStart(cluster.namespace)
-    quick_start.install("quickwit")
+    quick_start = QuickStart(cluster)
+    quick_start.install()
     quick_start.create_sync_indexes()
     cluster.namespace.wait_for_rollouts()
 

@@ -22,10 +22,10 @@ from typing import Final
 import pytest
 from ruamel.yaml import YAML
 
-from tests.deploy.helm import Manifest, Values, main_container
+from tests.deploy.helm import Manifest, Values, main_container, merge
 from tests.deploy.values_schema import CHART
-from tests.docs.pages import installation_commands
-from tests.kubernetes.cluster import QUICKWIT_CHART, QUICKWIT_IMAGE, image_values, merge
+from tests.docs.pages import installation_command
+from tests.kubernetes.cluster import QUICKWIT_CHART, QUICKWIT_IMAGE, image_values
 from tests.kubernetes.quick_start import (
     changed_lines,
     preview_script,
@@ -226,7 +226,7 @@ def test_preview_shows_what_another_chart_would_remove(
 @pytest.mark.usefixtures("installed")
 @pytest.mark.parametrize("layout", ["published"])
 def test_unedited_command_fails_and_its_preview_prints_no_password(user: User) -> None:
-    command = installation_commands()[4]
+    command = installation_command("YOUR_CHART")
     for script in (command, preview_script(command)):
         with pytest.raises(subprocess.CalledProcessError) as failure:
             user.run(script)

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import itertools
 import json
+import re
+from base64 import b64decode
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -51,6 +53,9 @@ KILL_MAIN_PROCESS = "import resource; resource.prlimit(1, resource.RLIMIT_CPU, (
 CACHE_DIRECTORY = "/quickwit/qwdata/metastore-proxy-cache"
 # Prints the file's inode and creation time.
 DESCRIBE_CACHE_FILE = f"stat -c '%i %W' {CACHE_DIRECTORY}/*.sqlite"
+# Other processes come and go, such as those of probes.
+PRINT_URIS = "grep -rsaho 'postgresql://[a-z_]*' /proc/[0-9]*/environ /quickwit || true"
+NEW_USERS = {"quickwit_ro", "quickwit_rw"}
 MISSING_INDEX_WARNING = "a database index is missing"
 REVISIONS = itertools.count(1)
 
@@ -63,6 +68,17 @@ def new_revision() -> Values:
 def seed_indexes(*index_ids: str) -> Values:
     """Return values with which Quickwit's bootstrap Jobs create indexes."""
     return {"bootstrap": {"enabled": True}, "seed": {"indexes": list(map(index_config, index_ids))}}
+
+
+def persistence(*, is_enabled: bool) -> Values:
+    return {"readReplica": {"cache": {"persistence": {"enabled": is_enabled}}}}
+
+
+def describe_caches(installation: Installation) -> dict[str, str]:
+    pods = installation.proxy.pods("read-replica")
+    return {
+        pod: installation.namespace.execute(pod, "sh", "-c", DESCRIBE_CACHE_FILE) for pod in pods
+    }
 
 
 def is_healthy(installation: Installation) -> bool:
@@ -152,7 +168,7 @@ def test_first_install_after_quickwit_without_metastore(second: Installation) ->
 
 
 def test_rollback_removes_an_init_container_that_cannot_start(main: Installation) -> None:
-    quick_start = QuickStart(main.namespace)
+    quick_start = QuickStart(main)
     workload = "statefulset/quickwit-searcher"
     original = pod_spec(main.namespace.get(workload))
 
@@ -175,10 +191,17 @@ def test_rollback_removes_an_init_container_that_cannot_start(main: Installation
     assert not quick_start.is_setting_on()
 
 
+def test_installation_starts_with_the_users(main: Installation) -> None:
+    users = "quickwit_ro, quickwit_rw"
+    main.primary.query("quickwit", f"DROP OWNED BY {users}; DROP ROLE {users}")
+    assert "The users have access" in QuickStart(main).create_users()
+
+
 def test_first_install_on_the_wrong_database_fails(main: Installation) -> None:
+    quick_start = QuickStart(main)
     with main.phase("installation on the wrong database"):
         with pytest.raises(CommandError, match="helm install"):
-            QuickStart(main.namespace).install("postgres", timeout=STALLED_ROLLOUT_SECONDS)
+            quick_start.install("postgres", timeout=STALLED_ROLLOUT_SECONDS)
         pods = main.proxy.pods("read-replica")
         assert list(pods.values()) == [False, False]
         for pod in pods:
@@ -186,33 +209,47 @@ def test_first_install_on_the_wrong_database_fails(main: Installation) -> None:
         # Without this privilege, `migrate` could not create tables anyway.
         main.primary.query("postgres", "GRANT CREATE ON SCHEMA public TO quickwit_owner")
         with pytest.raises(CommandError, match="tables were never created"):
-            QuickStart(main.namespace).create_sync_indexes()
+            quick_start.create_sync_indexes("postgres")
         tables = "SELECT count(*) FROM pg_tables WHERE schemaname = 'public'"
         assert main.primary.query("postgres", tables) == "0"
-        main.proxy.uninstall()
-        main.namespace.kubectl("delete", "secret", "metastore-proxy")
+        quick_start.uninstall()
 
 
 def test_first_install_on_the_database_of_another_cluster_fails(
     main: Installation, second: Installation
 ) -> None:
     """That database has the tables, a current heartbeat and an index with the same ID."""
+    quick_start = QuickStart(main)
     with main.phase("installation on another cluster's database"):
         with pytest.raises(CommandError, match="helm install"):
-            QuickStart(main.namespace).install(
-                "quickwit", timeout=STALLED_ROLLOUT_SECONDS, servers_in=second.namespace
-            )
+            quick_start.install(timeout=STALLED_ROLLOUT_SECONDS, servers_in=second.namespace)
         pods = main.proxy.pods("read-replica")
         assert list(pods.values()) == [False, False]
         for pod in pods:
             assert f"of index `{INDEX_ID}:" in main.namespace.kubectl("logs", pod)
-        main.proxy.uninstall()
-        main.namespace.kubectl("delete", "secret", "metastore-proxy")
+        quick_start.uninstall()
+
+
+def database_users(main: Installation) -> set[str]:
+    """Return the users in every URI that our Secret, release, pods or containers hold."""
+    namespace = main.namespace
+    texts = [
+        *(
+            b64decode(uri).decode()
+            for uri in namespace.get("secret/metastore-proxy")["data"].values()
+        ),
+        namespace.helm("get", "all", main.proxy.name),
+    ]
+    for component in ("read-replica", "heartbeat", "fallback-router"):
+        pods = main.proxy.pods(component)
+        assert pods, component
+        texts += (namespace.execute(pod, "sh", "-c", PRINT_URIS) for pod in pods)
+    return set(re.findall(r"postgresql://(\w+)", "\n".join(texts)))
 
 
 def check_setting(main: Installation, *, is_on: bool) -> None:
     """Check what a searcher reports as its setting, and whether searches reach the caches."""
-    assert QuickStart(main.namespace).is_setting_on() == is_on
+    assert QuickStart(main).is_setting_on() == is_on
     hits, _ = count_cache_requests(main)
     main.keep_searching(2)
     later_hits, _ = count_cache_requests(main)
@@ -222,10 +259,11 @@ def check_setting(main: Installation, *, is_on: bool) -> None:
 def test_installing_and_turning_the_setting_off_restart_only_the_searchers(
     main: Installation,
 ) -> None:
-    quick_start = QuickStart(main.namespace)
+    quick_start = QuickStart(main)
     with main.uninterrupted_indexing("from the installation through turning the setting off"):
         with main.phase("installation"):
-            quick_start.install("quickwit")
+            quick_start.install()
+            assert database_users(main) == NEW_USERS
             assert MISSING_INDEX_WARNING in quick_start.check_status()
             output = quick_start.create_sync_indexes()
             assert output.endswith("deferred migrations: applied\n")
@@ -244,6 +282,17 @@ def test_installing_and_turning_the_setting_off_restart_only_the_searchers(
         _, later_misses = count_cache_requests(main)
         assert later_misses == misses
         wait_until_healthy(main)
+        assert "No problems detected" in quick_start.check_status()
+        assert database_users(main) == NEW_USERS
+        for pod in main.proxy.pods("read-replica"):
+            output = main.namespace.execute(pod, "metastore-proxy", "status", "--json")
+            assert set(re.findall(r'"lag_is_estimate": ?(\w+)', output)) == {"false"}
+
+        caches = describe_caches(main)
+        with main.phase("upgrade with persistent caches"):
+            quick_start.upgrade(new_revision())
+        assert describe_caches(main) == caches
+        wait_until_healthy(main)
 
         with main.phase("turning the setting off (the searchers restart)", may_fail=True):
             preview = quick_start.turn_setting_off()
@@ -253,11 +302,11 @@ def test_installing_and_turning_the_setting_off_restart_only_the_searchers(
 
 
 def test_setting_is_turned_off_for_unready_searchers(main: Installation) -> None:
-    quick_start = QuickStart(main.namespace)
+    quick_start = QuickStart(main)
     with main.uninterrupted_indexing("turning the setting off while metastore-proxy is gone"):
         with main.phase("all of our pods gone, and the setting turned off", may_fail=True):
             quick_start.turn_setting_on()
-            main.proxy.uninstall()
+            quick_start.uninstall()
             # Without a readiness probe, only a searcher that restarts becomes unready.
             main.namespace.kubectl("delete", "pod", *main.quickwit.pods("searcher"))
             wait_until(
@@ -269,14 +318,13 @@ def test_setting_is_turned_off_for_unready_searchers(main: Installation) -> None
             assert set(main.quickwit.pods("searcher").values()) == {False}
             quick_start.delete_searchers()
         assert not quick_start.is_setting_on()
-    main.namespace.kubectl("delete", "secret", "metastore-proxy")
-    quick_start.install("quickwit")
+    quick_start.install()
 
 
 def test_uninstalling_restarts_only_the_searchers(main: Installation) -> None:
     with main.uninterrupted_indexing("from turning the setting on through uninstalling"):
         with main.phase("turning the setting back on (the searchers restart)", may_fail=True):
-            QuickStart(main.namespace).turn_setting_on()
+            QuickStart(main).turn_setting_on()
         check_setting(main, is_on=True)
 
         with main.phase("removing the file (the searchers restart)", may_fail=True):
@@ -284,16 +332,21 @@ def test_uninstalling_restarts_only_the_searchers(main: Installation) -> None:
         assert "initContainers" not in pod_spec(main.namespace.get("statefulset/quickwit-searcher"))
         check_setting(main, is_on=False)
         with main.phase("uninstalling"):
-            main.proxy.uninstall()
-            main.namespace.kubectl("delete", "secret", "metastore-proxy")
+            QuickStart(main).uninstall()
             main.namespace.wait_for_rollouts()
+    main.primary.query("quickwit", "DELETE FROM kv WHERE key = 'metastore-proxy/heartbeat'")
+    kinds = "all,secrets,persistentvolumeclaims"
+    assert "metastore-proxy" not in main.namespace.kubectl("get", kinds, "--output=name")
 
 
-def test_installing_again(main: Installation) -> None:
-    quick_start = QuickStart(main.namespace)
+def test_installing_with_the_charts_defaults_and_the_owner(main: Installation) -> None:
+    """This is the state in which the guide of 1.8 left an installation before its checklist."""
+    quick_start = QuickStart(main)
+    uri = main.standby.uri("quickwit_owner")
     with main.uninterrupted_indexing("installing again"):
         with main.phase("second installation"):
-            quick_start.install("quickwit")
+            main.namespace.apply("Secret", "metastore-proxy", stringData={"replica-uri": uri})
+            main.proxy.upgrade()
         with main.phase("turning the setting on again (the searchers restart)", may_fail=True):
             quick_start.turn_setting_on()
         check_setting(main, is_on=True)
@@ -303,30 +356,23 @@ def test_installing_again(main: Installation) -> None:
     wait_until_healthy(main)
 
 
-def test_production_checklist(main: Installation) -> None:
-    """Persistent volumes are left out, because not every cluster can provision them."""
+def test_changelog_gives_that_installation_the_new_users(main: Installation) -> None:
+    """The result is also the installation without a StorageClass, which the next tests use."""
+    quick_start = QuickStart(main)
     with main.phase("read-only user and heartbeat"):
-        quick_start = QuickStart(main.namespace)
-        assert "The users have access" in quick_start.create_users("quickwit")
-        quick_start.store_new_uris()
-        keys = main.namespace.get("secret/metastore-proxy")["data"]
-        assert set(keys) == {"replica-uri", "read-only-uri", "heartbeat-uri"}
-        main.create_secret()
-        main.proxy.upgrade({"heartbeat": {"enabled": True}})
+        quick_start.add_new_uris()
+        quick_start.upgrade(persistence(is_enabled=False))
+        removal = '--patch={"data": {"replica-uri": null}}'
+        main.namespace.kubectl("patch", "secret/metastore-proxy", removal)
         wait_until_healthy(main)
-
-
-def test_pods_with_a_read_only_user_need_the_owners_uri(main: Installation) -> None:
-    quick_start = QuickStart(main.namespace)
-    main.primary.query("quickwit", "DROP INDEX metastore_proxy_splits_staged_idx")
-    with pytest.raises(CommandError):
-        quick_start.create_sync_indexes()
-    assert "deferred migrations: applied" in quick_start.create_sync_indexes_as_owner("quickwit")
+    assert database_users(main) == NEW_USERS
+    main.create_secret()
+    main.proxy.upgrade({"heartbeat": {"enabled": True}})
     wait_until_healthy(main)
 
 
 def test_upgrade_without_a_values_file_keeps_the_values(main: Installation) -> None:
-    preview = QuickStart(main.namespace).preview_upgrade()
+    preview = QuickStart(main).preview_upgrade()
     assert "name: metastore-proxy-heartbeat" in preview
     assert f"image: {PROXY_IMAGE}" in preview
 
@@ -563,6 +609,25 @@ def test_database_outage_with_primary_nodes(main: Installation) -> None:
     check_outage(main, "our primary nodes")
 
 
+def test_turning_persistence_on(main: Installation) -> None:
+    """The recovery tests use this layout, because the guide installs it."""
+    main.storage.provide_cache_volumes(main.namespace)
+    with main.phase("turning persistence on"):
+        main.proxy.upgrade(persistence(is_enabled=True) | {"autoscaling": {"enabled": False}})
+    wait_until_healthy(main)
+
+
+def test_replaced_pod_serves_its_cache_during_an_outage(main: Installation) -> None:
+    caches = describe_caches(main)
+    with main.phase("pods replaced during a database outage"), main.database_outage():
+        for pod in caches:
+            main.namespace.kubectl("delete", "pod", pod)
+            wait_until(lambda pod=pod: main.proxy.pods("read-replica").get(pod), "it is ready")
+            main.keep_searching(15)
+    assert describe_caches(main) == caches
+    wait_until_healthy(main)
+
+
 def restart_counts_of_readers(main: Installation) -> dict[str, int]:
     others = "app.kubernetes.io/component notin (control-plane,indexer,janitor)"
     pods = main.namespace.get("pods", f"--selector=app.kubernetes.io/instance,{others}")["items"]
@@ -639,6 +704,13 @@ def test_recovery_with_a_second_file(main: Installation, tmp_path: Path) -> None
 
         main.ingest(5, GROWING_INDEX_ID)
         wait_for_growth(main, documents + 9)
+
+
+def test_turning_persistence_off(main: Installation) -> None:
+    """Only pods without a persistent volume hold a rollout."""
+    with main.phase("turning persistence off"):
+        main.proxy.upgrade(persistence(is_enabled=False))
+    wait_until_healthy(main)
 
 
 def lose_splits(main: Installation) -> set[str]:

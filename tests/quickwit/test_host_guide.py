@@ -1,4 +1,4 @@
-"""Follows the guide for hosts, its checklist, the runbook and a recovery, as they are written.
+"""Follows the guide for hosts, an upgrade, the runbook and a recovery, as they are written.
 
 Only host names, ports and system directories are replaced. pip and useradd are not run, and a
 script stands in for systemctl.
@@ -9,19 +9,29 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import shutil
+from contextlib import ExitStack, suppress
 from dataclasses import replace
+from pathlib import Path
 
+import aiohttp
 import pytest
+from ruamel.yaml import YAML
 
-from tests.deploy.systemd import HEARTBEAT_UNIT, UNIT, Host, header_blocks
+from proxy.cli.demo.processes import HOST, ChildProcess, free_port
+from tests.deploy.systemd import Host, guide_script, service_script
 from tests.docs.machine import documentation_sandbox
 from tests.docs.pages import ROOT, blocks
+from tests.monitoring.definitions import RULE_FILES
 from tests.quickwit.guide import FLUSH_AFTER_SECONDS, TIMEOUT_SECONDS, start
 from tests.quickwit.workload import INDEX_CONFIG, INDEX_ID, search_numbers
 from tests.support.cluster import DATABASE, Cluster
+from tests.support.programs import find_program
 from tests.support.waiting import until
 
 RUNBOOK = "config/prometheus/RUNBOOK.md"
+SERVED_BY_BOTH = "Searches are served by 2 replica nodes"
+SEARCHES = "quickwit_search_root_search_requests_total"
 # After a merge, the restore would need --allow-duplicates.
 SETTINGS = {"indexing_settings": {"commit_timeout_secs": 1, "merge_policy": {"type": "no_merge"}}}
 
@@ -32,7 +42,7 @@ def block_with(page, text):
 
 
 class User:
-    """Someone with a Quickwit cluster of three nodes, and a root shell on one host."""
+    """Someone with a Quickwit cluster of three nodes, and a root shell on two hosts."""
 
     def __init__(self, machine, launcher, directory):
         self.machine = machine
@@ -83,14 +93,21 @@ async def user(quickwit, tmp_path):
 
 
 @pytest.fixture
-def host(user, tmp_path):
-    machine = user.machine
-    with Host(
-        tmp_path / "host", localize=lambda text: machine.localize(user.fill_in(text))
-    ) as host:
+def hosts(user, tmp_path):
+    """Two hosts that have followed step 2. The second has other ports and another node ID."""
+
+    def on_first(text):
+        return user.machine.localize(user.fill_in(text))
+
+    def on_second(text):
+        return on_first(text.replace("7380", "7580").replace("replica-1", "replica-2"))
+
+    with ExitStack() as stack:
+        first = stack.enter_context(Host(tmp_path / "first", localize=on_first))
+        second = stack.enter_context(Host(tmp_path / "second", localize=on_second))
         for program in ("psql", "pg_dump"):
-            host.path(f"/usr/local/bin/{program}").symlink_to(machine.pair.binaries / program)
-        yield host
+            first.path(f"/usr/local/bin/{program}").symlink_to(user.machine.pair.binaries / program)
+        yield first, second
 
 
 async def run(host, script):
@@ -100,50 +117,94 @@ async def run(host, script):
     return result.stdout
 
 
-async def wait_for_status(host, text):
-    """Repeat the runbook's first command until it prints a text."""
+async def wait_for_status(host, *texts):
+    """Repeat the runbook's first command until it prints all texts."""
     command = blocks(ROOT / RUNBOOK)[0].text
     output = ""
 
     async def prints_text():
         nonlocal output
         output = (await asyncio.to_thread(host.run, command)).stdout
-        return text in " ".join(output.split())
+        return all(text in " ".join(output.split()) for text in texts)
 
     await until(prints_text, lambda: output, timeout=90)
     return output
 
 
-async def install(user, host):
-    page = "docs/deploy.md"
-    assert "deferred migrations: applied" in await user.run_in_checkout(page, " migrate")
-    await user.run_in_checkout(page, "metastore_read_replica.yaml")
-    await user.run_in_checkout(page, "metastore_router.yaml")
-    await wait_for_status(host, "router ready")
-    assert "BLOCKED" not in await user.run_in_checkout(page, "/dev/tcp")
-    searcher = await user.start_node("searcher", searcher={"use_metastore_read_replica": True})
+async def install(user, hosts):
+    """Follow steps 1 to 8, and return the searcher."""
+    first, second = hosts
+    await user.machine.prepare_database()
+    await run(first, service_script("heartbeat"))
+    await until(lambda: "writing the heartbeat" in first.journal(), first.journal, timeout=60)
+    await run(second, service_script("heartbeat"))
+    await until(lambda: "standing by" in second.journal(), second.journal, timeout=60)
+    for host in hosts:
+        await run(host, service_script("replica"))
+    await run(first, service_script("router"))
+    await wait_for_status(first, "router ready", "replica-2", "No problems detected")
+    assert "BLOCKED" not in await user.run_in_checkout("docs/deploy.md", "/dev/tcp")
+
+    settings = YAML(typ="safe").load(guide_script("use_metastore_read_replica"))
+    searcher = await user.start_node("searcher", **settings)
     await user.wait_until_searchable(searcher)
-    await wait_for_status(host, "Searches are served by 1 replica node")
+    await wait_for_status(first, SERVED_BY_BOTH, "No problems detected")
     return searcher
 
 
-async def follow_checklist(user, host):
-    user.machine.kill_nodes()
-    _, replica, router, _ = header_blocks(UNIT)
-    await run(host, replica + router)
-    await wait_for_status(host, "No problems detected")
+async def check_monitoring(user, host, searcher):
+    """Follow step 9."""
+    rules = host.path("/etc/prometheus/rules")
+    rules.mkdir(parents=True)
+    for file in RULE_FILES:
+        shutil.copy(file, rules)
+    config = guide_script("scrape_configs")
+    config = config.replace("searcher-host:7280", searcher.rest_url.removeprefix("http://"))
+    await run(host, f"cat > /etc/prometheus/prometheus.yml <<'EOF'\n{config}EOF")
 
-    output = await user.run_in_checkout("docs/postgresql.md", "-f config/postgres/roles.sql")
-    assert "The users have access" in output
-    await run(host, "sed -i s,//quickwit:,//quickwit_ro:, /etc/metastore-proxy/replica.env")
-    await run(host, "systemctl restart metastore-proxy@replica")
-    output = await wait_for_status(host, "cache_file_unused")
-    (pattern,) = re.findall(r" (/\S+\.\*)", output)
-    await run(host, f"rm {pattern}")
+    address = f"{HOST}:{free_port()}"
+    prometheus = ChildProcess("prometheus", rules.parent)
+    options = (
+        f"--config.file={rules.parent / 'prometheus.yml'}",
+        f"--storage.tsdb.path={rules.parent / 'data'}",
+        f"--web.listen-address={address}",
+    )
 
-    await run(host, *header_blocks(HEARTBEAT_UNIT))
-    await until(lambda: "writing the heartbeat" in host.journal(), host.journal, timeout=60)
-    await wait_for_status(host, "No problems detected")
+    async def get(path):
+        with suppress(aiohttp.ClientError):
+            async with aiohttp.request("GET", f"http://{address}/api/v1/{path}") as response:
+                return await response.text()
+        return ""
+
+    async def is_monitored():
+        return (
+            "MetastoreProxySearchesFailing" in await get("rules")
+            and '"job":"quickwit"' in await get(f"query?query={SEARCHES}")
+            and (await get("targets")).count('"health":"up"') == 4
+        )
+
+    prometheus.launch([find_program("prometheus"), *options], {})
+    try:
+        await until(is_monitored, prometheus.log_tail, timeout=90)
+    finally:
+        await prometheus.wait(0)
+
+
+def database_users(hosts):
+    """Return the users in every URI that the hosts' services, files and journals hold."""
+    files = [Path(f"/proc/{pid}/environ") for host in hosts for pid in host.process_ids().values()]
+    for host in hosts:
+        for directory in ("/etc/metastore-proxy", "/var/lib"):
+            files += (path for path in host.path(directory).rglob("*") if path.is_file())
+    return {user for file in files for user in re.findall(rb"://(\w+):secret@", file.read_bytes())}
+
+
+async def upgrade(user, hosts, searcher):
+    for host in reversed(hosts):
+        await run(host, guide_script("systemctl stop"))
+        await user.wait_until_searchable(searcher)
+        await run(host, guide_script("systemctl start"))
+        await wait_for_status(host, "served by 2 replica nodes", "No problems detected")
 
 
 async def recover(user, host):
@@ -161,7 +222,7 @@ async def recover(user, host):
     assert "Exporting" in await run(host, script("mktemp"))
     assert "last synced" in await run_among_exports("cache compare")
     await run(host, "cd ~/exports-* && mv *.sqlite backup.sqlite")
-    await wait_for_status(host, "Searches are served by 1 replica node")
+    await wait_for_status(host, SERVED_BY_BOTH)
     await run_among_exports("> newer.sqlite")
     assert "The file is intact" in await run_among_exports("env -u")
 
@@ -181,9 +242,15 @@ async def recover(user, host):
     await until(accepts_documents, user.indexer.log_tail, timeout=TIMEOUT_SECONDS)
 
 
-async def test_installation_checklist_runbook_and_recovery(user, host):
-    searcher = await install(user, host)
-    await follow_checklist(user, host)
+async def test_installation_upgrade_runbook_and_recovery(user, hosts):
+    host, _ = hosts
+    searcher = await install(user, hosts)
+    await check_monitoring(user, host, searcher)
+    assert database_users(hosts) == {b"quickwit_ro", b"quickwit_rw"}
+    for caches in (host.path("/var/lib/metastore-proxy") for host in hosts):
+        assert len(list(caches.rglob("*.sqlite"))) == 1
+
+    await upgrade(user, hosts, searcher)
     await user.ingest()
     await user.wait_until_searchable(searcher)
 

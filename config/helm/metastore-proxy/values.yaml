@@ -1,12 +1,6 @@
-# By default, the chart installs two replica nodes, a Service and a fallback router. It needs an image that
-# you have built, and a Secret with the URI of Quickwit's database, which lists a standby and then the primary:
-#
-#   kubectl create secret generic metastore-proxy --from-env-file=/dev/stdin <<'EOF'
-#   replica-uri=postgresql://USER:PASSWORD@replica:5432,primary:5432/DATABASE
-#   EOF
-#
-# docs/kubernetes.md in the repository has a production checklist, and docs/how-it-works.md defines the terms
-# used here.
+# By default, the chart installs two replica nodes, a Service and a fallback router. To install it, follow
+# docs/kubernetes.md in the repository, which starts from config/helm/production.yaml. That file adds the
+# heartbeat and persistent caches. docs/how-it-works.md defines the terms used here.
 
 # The Quickwit cluster that the nodes join.
 cluster:
@@ -254,7 +248,7 @@ monitoring:
   # are scraped twice raise every alert twice.
   scrapeAnnotations: true
   # A PodMonitor and a PrometheusRule, for the Prometheus Operator. Two of the alerts need Quickwit's
-  # pods to be scraped too. See "Production checklist" in docs/kubernetes.md.
+  # pods to be scraped too. See step 7 of "Install" in docs/kubernetes.md.
   podMonitor: false
   # Needs an operator whose PrometheusRule has the field `keep_firing_for`.
   rules: false

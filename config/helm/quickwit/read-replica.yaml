@@ -4,7 +4,7 @@
 # All of Quickwit's pods share one config, and restart when it changes. An init container therefore makes
 # a copy of that config with `searcher.use_metastore_read_replica`, and the searcher starts with the copy.
 #
-# To deploy a copy of this file, follow step 4 of "Install" in docs/kubernetes.md. Helm replaces lists
+# To deploy a copy of this file, follow step 5 of "Install" in docs/kubernetes.md. Helm replaces lists
 # instead of merging them, so you may have to adapt the copy, as described under "Adapt the searchers'
 # values" in docs/kubernetes-options.md.
 # If Quickwit's chart is a dependency of yours, nest the contents under the dependency's name or alias.
