@@ -15,7 +15,7 @@ from proxy.gossip.reports import MemberReport
 from proxy.gossip.view import ClusterView
 from proxy.problems import ProblemCode
 
-# An absence of 30 seconds, and the gossip rounds until a node that has returned counts as live.
+# An absence of 30 seconds, and the time that a process takes to start and to be heard of.
 SILENCE_SECONDS: Final = 35.0
 # How long a restarted node may take to open its files, and to report them.
 RESTART_SECONDS: Final = 5.0
@@ -26,7 +26,7 @@ class _Report:
     """What one process last reported. Times are monotonic seconds.
 
     Attributes:
-        heard_at: When the process was last known to be running.
+        heard_at: When the process, or one that is starting in its place, was last heard of.
         replaced_at: When another process with its node ID was first seen alive.
     """
 
@@ -57,6 +57,7 @@ class ReplicaReports:
                 )
         problems: dict[str, set[ProblemCode]] = {}
         for (node_id, generation), report in list(self._reports.items()):
+            report.heard_at = max(report.heard_at, view.last_heard.get(node_id, -math.inf))
             current = view.get(node_id)
             if current is not None and current.is_live and current.generation != generation:
                 report.replaced_at = min(report.replaced_at, now)

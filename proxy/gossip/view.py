@@ -7,7 +7,7 @@ whose values it cannot parse. Keys under `metastore_proxy.` are ours, and Quickw
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from functools import lru_cache
 from ipaddress import IPv6Address, ip_address
@@ -194,6 +194,8 @@ class ClusterView:
             the addresses of former members and former seeds, unless they are seeds now.
         loopback_nodes: IDs of nodes on other hosts that advertise a loopback address.
         fallback_members: The replica members that primary nodes and routers advertise to searchers.
+        last_heard: For the ID of each node that is not live, the monotonic time of the latest sign
+            of any of its generations. A node that has returned needs seconds to count as live.
     """
 
     cluster_id: str
@@ -203,6 +205,7 @@ class ClusterView:
     rejected_by: tuple[str, ...] = ()
     loopback_nodes: tuple[str, ...] = ()
     fallback_members: tuple[MemberView, ...] = ()
+    last_heard: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def me(self) -> MemberView:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from proxy.gossip.replica_reports import ReplicaReports
+from proxy.gossip.settings import GossipSettings
 from proxy.gossip.view import ClusterView, MemberStatus, MemberView
+from tests.gossip.simulation import Simulation
 
 STARTING = {"enabled_services": "metastore_read_replica"}
 HEALTHY = STARTING | {"metastore_proxy.problems": ""}
@@ -44,3 +46,47 @@ def test_restarted_node_has_a_few_seconds_to_report_the_problem_again(restarted_
     for seconds, is_expected in [(0, True), (4, True), (6, False)]:
         now = restarted_at + seconds
         assert has_saved_cache(reports, now, MemberStatus.NOT_READY, keys, 2) is is_expected
+
+
+class Incident:
+    """A simulated cluster whose second node watches the saved cache of its first one."""
+
+    def __init__(self, seed):
+        self.cluster = Simulation(seed, 3, GossipSettings(), loss=0.0)
+        self.cluster.max_delay_seconds = 0.01
+        self._reports = ReplicaReports()
+        self.report_saved_cache()
+        self.cluster.advance(10)
+
+    def report_saved_cache(self):
+        self.cluster.nodes[0].gossip.set_keys(SAVED)
+
+    def holds_for(self, seconds):
+        for _ in range(int(4 * seconds)):
+            self.cluster.advance(0.25)
+            now = self.cluster.now
+            problems = self._reports.update(self.cluster.nodes[1].gossip.view(now), now)
+            if "cache_saved" not in problems.get("node-000", ()):
+                return False
+        return True
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("absence", ["crash", "pause"])
+def test_node_that_has_returned_counts_before_gossip_finds_it_alive(seed, absence):
+    """A process that is started after 30 seconds needs a few more until it gossips."""
+    incident = Incident(seed)
+    cluster = incident.cluster
+    node = cluster.kill(0)
+    assert incident.holds_for(33.75)
+    if absence == "crash":
+        node = cluster.start(0)
+        incident.report_saved_cache()
+    else:
+        cluster.nodes[0] = node
+        node.is_up = True
+    cluster.tick(node)
+    assert incident.holds_for(10)
+
+    cluster.kill(0)
+    assert not incident.holds_for(36)
