@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from contextlib import ExitStack
 
 import pytest
 
+from proxy import errors
 from proxy.cache import Cache
 from proxy.cache.sync.store import Store
 from proxy.problems import Problem, ProblemCode
@@ -109,3 +111,59 @@ async def test_marker_of_a_deleted_cache_is_no_loss(harness: CacheHarness) -> No
         while not cache.status.is_syncing:
             assert not reports_loss(cache)
             await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize("ending", ["repair", "deleted file"])
+@pytest.mark.parametrize(
+    ("function", "suffix", "error_number"),
+    [("open", ".lock", errno.EROFS), ("chmod", ".sqlite", errno.EIO)],
+    ids=["lock", "file"],
+)
+async def test_restarted_cache_reports_the_loss_while_it_cannot_open_its_file(
+    harness: CacheHarness, function: str, suffix: str, error_number: int, ending: str
+) -> None:
+    uid = await lose_split(harness)
+    async with harness.running_cache() as cache:
+        await until_problem(cache, ProblemCode.CACHE_WAITING)
+    with ExitStack() as fault:
+        fault.enter_context(failing(function, harness.file.with_suffix(suffix), error_number))
+        async with harness.running_cache() as cache:
+            await until_problem(cache, ProblemCode.CACHE_DIRECTORY_UNUSABLE)
+            assert reports_loss(cache)
+            if ending == "repair":
+                fault.close()
+                await asyncio.gather(
+                    assert_reports_loss_until_rebuilt(cache), harness.publish(uid, "new")
+                )
+            else:
+                harness.file.unlink()
+                await until(lambda: not reports_loss(cache), lambda: cache.status)
+
+
+async def test_storage_error_alone_is_no_loss(harness: CacheHarness) -> None:
+    async with harness.synced_cache():
+        pass
+    with failing("chmod", harness.file, errno.EIO):
+        async with harness.running_cache() as cache:
+            await until_problem(cache, ProblemCode.CACHE_DIRECTORY_UNUSABLE)
+            assert not reports_loss(cache)
+
+
+async def test_file_that_must_be_rebuilt_reports_the_loss_during_an_outage(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse(_: Cache) -> None:
+        raise errors.Connection("the database is down")
+
+    await lose_split(harness)
+    async with harness.running_cache() as cache:
+        await until_problem(cache, ProblemCode.CACHE_WAITING)
+    monkeypatch.setattr(Cache, "_open_connection", refuse)
+    redact_secrets = not harness.options.redact_secrets
+    async with harness.running_cache(redact_secrets=redact_secrets) as cache:
+        await asyncio.sleep(0)
+        for _ in range(50):
+            assert reports_loss(cache), cache.status
+            await asyncio.sleep(0.01)
+        await until(lambda: "is down" in str(cache.status.problems), lambda: cache.status)
+        assert reports_loss(cache)

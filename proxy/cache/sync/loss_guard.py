@@ -71,7 +71,7 @@ class LossGuard:
         return self._has_evidence_of_loss
 
     def load_evidence(self) -> None:
-        """Resume the wait of a complete file that has just been opened."""
+        """Resume the wait of a complete or unusable file that has just been opened."""
         self._has_evidence_of_loss = exists(self._file.loss_marker)
 
     async def decide(self, source: SyncSource, *, has_defect: bool) -> Decision:
@@ -112,8 +112,8 @@ class LossGuard:
             reason: Explains the error to an operator.
         """
         self._is_loss_suspected = False
-        if isinstance(error.__cause__ or error, _TABLES_MISSING):
-            self._has_evidence_of_loss = self._store.header is not None
+        if isinstance(error.__cause__ or error, _TABLES_MISSING) and self._store.header is not None:
+            self._has_evidence_of_loss = True
         if self._is_unreadable:
             return UNREADABLE
         if self._has_evidence_of_loss:
@@ -139,7 +139,7 @@ class LossGuard:
     def _is_waiting_file_unreadable(self) -> bool:
         if self._inventory is None or not self._inventory.has_found_damage:
             return False
-        return exists(self._file.loss_marker) and exists(self._file.path)
+        return self._file.is_marked()
 
     async def _apply_rule(
         self, source: SyncSource, header: FileHeader | None, lineage: Lineage
