@@ -2,7 +2,7 @@
 # Starts a standby. If PGDATA is empty, clones the primary into it before running the given command.
 #
 #   PGDATA=/var/lib/postgresql/data PRIMARY_HOST=primary REPLICATION_PASSWORD=... \
-#     replica.sh postgres -c config_file=/etc/metastore/postgresql.conf
+#     replica.sh postgres -c config_file=/etc/metastore/postgresql.conf -c hba_file=/etc/metastore/pg_hba.conf
 #
 # PRIMARY_PORT defaults to 5432, and REPLICATION_SLOT to replica_1 (see replication.sql). The script
 # retries until the primary is available. The password is stored in PGDATA for reconnecting.

@@ -26,6 +26,8 @@ enabled=/var/lib/enabled
 mkdir -p $enabled
 cd $enabled
 [ "$1" != enable ] || touch "${!#}"
+# A pattern matches stopped units only with --all.
+[ "$1" != start ] || [ "$2" = --all ] || exit 0
 [ "$1" = daemon-reload ] || for unit in ${!#}; do
   if [ "$1" = stop ] || [ "$1" = restart ]; then
     pid=$(cat $enabled/"$unit")
@@ -42,8 +44,6 @@ cd $enabled
   echo $! | tee -a /var/lib/pids > $enabled/"$unit"
 done
 """
-# Records its arguments, because the tests have no package index.
-_PIP: Final = '#!/bin/sh\necho "$*" >> /var/lib/pip.log\n'
 
 
 def guide_script(text: str) -> str:
@@ -78,7 +78,7 @@ class Host:
         for file in (*UNIT.parent.iterdir(), *(ROOT / "config").glob("*.yaml")):
             self._write(self.directory / file.relative_to(ROOT), file.read_text())
         self._write(self.path("/usr/local/bin/systemctl"), _SYSTEMCTL)
-        self._write(self.program.with_name("pip"), _PIP)
+        self._write(self.program.with_name("pip"), "#!/bin/sh\n")
         self._write(self.program, "")
         python = f'PYTHONPATH="{ROOT}" exec "{sys.executable}"'
         self.program.write_text(f'#!/bin/sh\n{python} -m proxy "$@"\n')

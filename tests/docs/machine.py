@@ -58,7 +58,9 @@ class Machine:
         self._outputs: dict[Block, str] = {}
 
     def localize(self, text: str) -> str:
-        """Replace the documented hosts and ports with local ones."""
+        """Replace the documented hosts and ports, and give the new users their own passwords."""
+        text = re.sub(r"(quickwit_ro:|READ_ONLY_PASSWORD=)secret", r"\1reader", text)
+        text = re.sub(r"(quickwit_rw:|READ_WRITE_PASSWORD=)secret", r"\1writer", text)
         text = text.replace("primary:5432", f"127.0.0.1:{self.pair.primary.port}")
         text = text.replace("replica:5432", f"127.0.0.1:{self.pair.standby.port}")
         text = re.sub(r"(quickwit|replica|router|searcher)-host|0\.0\.0\.0", "127.0.0.1", text)

@@ -26,13 +26,12 @@ LIST_RELATIONS: Final = (
     "SELECT ARRAY(SELECT relname::text FROM pg_class"
     " WHERE relnamespace = 'public'::regnamespace ORDER BY 1)"
 )
-# The pod has a read-only URI of its own, which `migrate` must not use.
+# The pod has a URI of its own, which `migrate` must not use.
 KUBECTL: Final = """
 kubectl() {
     while [ "$1" != -- ]; do shift; done
     shift
-    QW_ENABLED_SERVICES=metastore_read_replica \\
-    QW_METASTORE_READ_REPLICA_URI=postgresql://quickwit_ro@127.0.0.1:1/quickwit "$@"
+    QW_METASTORE_URI=postgresql://quickwit_rw@127.0.0.1:1/quickwit "$@"
 }
 """
 SCRIPTS: Final = {

@@ -180,6 +180,7 @@ class Installation:
             "primary-uri": self.primary.uri("quickwit_rw"),
             "heartbeat-uri": self.primary.uri("quickwit_rw"),
             "replica-uri": replica_uri + VERIFY_FULL,
+            "read-only-uri": replica_uri + VERIFY_FULL,
             "standby-uri": standby_uri,
             "wrong-uri": self.standby.uri("no_such_user"),
         }

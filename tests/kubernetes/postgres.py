@@ -13,6 +13,8 @@ from tests.kubernetes.cluster import POSTGRES_IMAGE, Namespace, wait_until
 # The `postgres` user of the official image.
 USER_ID: Final = 999
 PASSWORD: Final = "secret"
+OWNER: Final = "quickwit_owner"
+OWNER_PASSWORD: Final = "only-for-the-owner"
 INITIALIZE_PRIMARY: Final = """
 initdb --no-sync --locale=C --encoding=UTF8
 echo 'host all all all scram-sha-256' >> $PGDATA/pg_hba.conf
@@ -61,9 +63,9 @@ class Server:
             "PGDATA": "/data/cluster",
             "PGHOST": "/data",
             "PGUSER": "postgres",
-            **dict.fromkeys(
-                ("OWNER_PASSWORD", "READ_WRITE_PASSWORD", "READ_ONLY_PASSWORD"), PASSWORD
-            ),
+            "OWNER_PASSWORD": OWNER_PASSWORD,
+            "READ_WRITE_PASSWORD": PASSWORD,
+            "READ_ONLY_PASSWORD": PASSWORD,
         }
         script = INITIALIZE_PRIMARY if is_primary else INITIALIZE_STANDBY
         spec = {"selector": {"app": self.name}, "ports": [{"port": 5432}]}
@@ -106,7 +108,8 @@ class Server:
 
     def uri(self, user: str) -> str:
         host = f"{self.name}.{self.namespace.name}"
-        return f"postgresql://{user}:{PASSWORD}@{host}:5432/quickwit"
+        password = OWNER_PASSWORD if user == OWNER else PASSWORD
+        return f"postgresql://{user}:{password}@{host}:5432/quickwit"
 
     def query(self, database: str, statement: str) -> str:
         """Run a statement as the superuser, and return its unaligned output."""

@@ -34,7 +34,7 @@ from tests.kubernetes.cluster import (
     image_values,
 )
 from tests.kubernetes.installation import Installation
-from tests.kubernetes.postgres import PASSWORD
+from tests.kubernetes.postgres import OWNER, OWNER_PASSWORD
 from tests.support.programs import find_program
 
 
@@ -47,11 +47,11 @@ def _find_in_guide(text: str) -> str:
 def create_users_script(pod: str, database: str) -> str:
     """Return the command of step 1, for the owner from roles.sql."""
     script = _find_in_guide("roles.sql").replace("POSTGRES_POD", pod)
-    return script.replace("'DATABASE'", database).replace("'USER'", "quickwit_owner")
+    return script.replace("'DATABASE'", database).replace("'USER'", OWNER)
 
 
 def _fill_in_uri(command: str, database: str) -> str:
-    command = command.replace("USER:PASSWORD", f"quickwit_owner:{PASSWORD}")
+    command = command.replace("USER:PASSWORD", f"{OWNER}:{OWNER_PASSWORD}")
     return command.replace("DATABASE", database).replace("@replica:", "@standby:")
 
 
@@ -128,9 +128,10 @@ class QuickStart:
         """Follow step 4, and return the output of `migrate`."""
         return self._run(_fill_in_uri(installation_command("proxy migrate"), database))
 
-    def upgrade(self, changes: Values) -> None:
+    def upgrade(self, changes: Values, timeout: int = TIMEOUT_SECONDS) -> None:
         """Run the guide's upgrade, with changes to the production values."""
-        self._run_with_values(_find_in_guide("helm upgrade metastore-proxy"), changes)
+        command = _find_in_guide("helm upgrade metastore-proxy")
+        self._run_with_values(f"{command} --timeout={timeout}s", changes)
         self.namespace.wait_for_rollouts()
 
     def uninstall(self) -> None:
@@ -175,7 +176,10 @@ class QuickStart:
         """Add the keys of step 2 to an earlier installation's Secret, as the changelog says."""
         _, *lines, _ = _fill_in_uri(installation_command("create secret"), "quickwit").splitlines()
         uris = dict(line.split("=", 1) for line in lines)
-        self.namespace.apply("Secret", "metastore-proxy", stringData=uris)
+        patch = json.dumps({"stringData": uris})
+        self.namespace.kubectl(
+            "patch", "secret/metastore-proxy", "--patch-file=/dev/stdin", stdin=patch
+        )
 
     def preview_upgrade(self) -> str:
         """Return the manifests that the guide's upgrade would apply without a values file."""

@@ -12,7 +12,7 @@ from typing import ClassVar
 
 from tests.docs.pages import ROOT, blocks
 from tests.kubernetes.cluster import CONTEXT_VARIABLE, Namespace, wait_until
-from tests.kubernetes.postgres import VERIFY_FULL, Server
+from tests.kubernetes.postgres import OWNER, OWNER_PASSWORD, VERIFY_FULL, Server
 from tests.support.programs import find_program
 
 
@@ -42,7 +42,7 @@ class Runbook:
         kubectl = shlex.join([str(find_program("kubectl")), context, "-n", self.namespace.name])
         script = script.replace("kubectl -n quickwit", kubectl)
         # The tests create their users with roles.sql.
-        script = script.replace("//quickwit:", "//quickwit_owner:")
+        script = script.replace("//quickwit:secret", f"//{OWNER}:{OWNER_PASSWORD}")
         result = subprocess.run(
             ["/bin/sh", "-ec", script],
             cwd=self.directory,

@@ -16,8 +16,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from ruamel.yaml import YAML
 
-from tests.deploy.helm import Values, pod_spec
+from tests.deploy.helm import PRODUCTION, Values, pod_spec
 from tests.kubernetes.cluster import (
     PROXY_IMAGE,
     QUICKWIT_IMAGE,
@@ -33,6 +34,7 @@ from tests.kubernetes.installation import (
     index_config,
     recipe,
 )
+from tests.kubernetes.postgres import OWNER_PASSWORD
 from tests.kubernetes.quick_start import QuickStart, changed_lines
 from tests.kubernetes.runbook import RecoveryRunbook
 from tests.support import client_load
@@ -54,8 +56,7 @@ CACHE_DIRECTORY = "/quickwit/qwdata/metastore-proxy-cache"
 # Prints the file's inode and creation time.
 DESCRIBE_CACHE_FILE = f"stat -c '%i %W' {CACHE_DIRECTORY}/*.sqlite"
 # Other processes come and go, such as those of probes.
-PRINT_URIS = "grep -rsaho 'postgresql://[a-z_]*' /proc/[0-9]*/environ /quickwit || true"
-NEW_USERS = {"quickwit_ro", "quickwit_rw"}
+FIND_OWNERS_PASSWORD = f"grep -rsaho {OWNER_PASSWORD} /proc/[0-9]*/environ /quickwit || true"
 MISSING_INDEX_WARNING = "a database index is missing"
 REVISIONS = itertools.count(1)
 
@@ -230,21 +231,16 @@ def test_first_install_on_the_database_of_another_cluster_fails(
         quick_start.uninstall()
 
 
-def database_users(main: Installation) -> set[str]:
-    """Return the users in every URI that our Secret, release, pods or containers hold."""
+def holders_of_the_owners_password(main: Installation) -> list[str]:
+    """Search our Secret and release, and the processes and files of all of our pods."""
     namespace = main.namespace
-    texts = [
-        *(
-            b64decode(uri).decode()
-            for uri in namespace.get("secret/metastore-proxy")["data"].values()
-        ),
-        namespace.helm("get", "all", main.proxy.name),
-    ]
+    uris = namespace.get("secret/metastore-proxy")["data"]
+    texts = {key: b64decode(uri).decode() for key, uri in uris.items()}
+    texts["release"] = namespace.helm("get", "all", main.proxy.name)
     for component in ("read-replica", "heartbeat", "fallback-router"):
-        pods = main.proxy.pods(component)
-        assert pods, component
-        texts += (namespace.execute(pod, "sh", "-c", PRINT_URIS) for pod in pods)
-    return set(re.findall(r"postgresql://(\w+)", "\n".join(texts)))
+        for pod in main.proxy.pods(component):
+            texts[pod] = namespace.execute(pod, "sh", stdin=FIND_OWNERS_PASSWORD)
+    return [name for name, text in texts.items() if OWNER_PASSWORD in text]
 
 
 def check_setting(main: Installation, *, is_on: bool) -> None:
@@ -256,6 +252,21 @@ def check_setting(main: Installation, *, is_on: bool) -> None:
     assert (later_hits > hits) == is_on
 
 
+def check_upgrades_keep_the_caches(main: Installation) -> None:
+    quick_start = QuickStart(main)
+    caches = describe_caches(main)
+    with main.phase("upgrade with persistent caches, a failed one, and its rollback"):
+        quick_start.upgrade(new_revision())
+        with pytest.raises(CommandError, match="UPGRADE FAILED"):
+            quick_start.upgrade({"cluster": {"id": "typo"}}, timeout=STALLED_ROLLOUT_SECONDS)
+        assert list(main.proxy.pods("read-replica").values()) == [True, False]
+        values = main.proxy.values
+        main.proxy.rollback()
+        main.proxy.values = values
+    assert describe_caches(main) == caches
+    wait_until_healthy(main)
+
+
 def test_installing_and_turning_the_setting_off_restart_only_the_searchers(
     main: Installation,
 ) -> None:
@@ -263,7 +274,7 @@ def test_installing_and_turning_the_setting_off_restart_only_the_searchers(
     with main.uninterrupted_indexing("from the installation through turning the setting off"):
         with main.phase("installation"):
             quick_start.install()
-            assert database_users(main) == NEW_USERS
+            assert holders_of_the_owners_password(main) == []
             assert MISSING_INDEX_WARNING in quick_start.check_status()
             output = quick_start.create_sync_indexes()
             assert output.endswith("deferred migrations: applied\n")
@@ -283,16 +294,12 @@ def test_installing_and_turning_the_setting_off_restart_only_the_searchers(
         assert later_misses == misses
         wait_until_healthy(main)
         assert "No problems detected" in quick_start.check_status()
-        assert database_users(main) == NEW_USERS
+        assert holders_of_the_owners_password(main) == []
         for pod in main.proxy.pods("read-replica"):
             output = main.namespace.execute(pod, "metastore-proxy", "status", "--json")
             assert set(re.findall(r'"lag_is_estimate": ?(\w+)', output)) == {"false"}
 
-        caches = describe_caches(main)
-        with main.phase("upgrade with persistent caches"):
-            quick_start.upgrade(new_revision())
-        assert describe_caches(main) == caches
-        wait_until_healthy(main)
+        check_upgrades_keep_the_caches(main)
 
         with main.phase("turning the setting off (the searchers restart)", may_fail=True):
             preview = quick_start.turn_setting_off()
@@ -358,17 +365,21 @@ def test_installing_with_the_charts_defaults_and_the_owner(main: Installation) -
 
 def test_changelog_gives_that_installation_the_new_users(main: Installation) -> None:
     """The result is also the installation without a StorageClass, which the next tests use."""
-    quick_start = QuickStart(main)
+    assert set(holders_of_the_owners_password(main)) == {
+        "replica-uri",
+        *main.proxy.pods("read-replica"),
+    }
+    production = YAML(typ="safe").load(PRODUCTION)
+    del production["image"]
+    del production["readReplica"]["cache"]
     with main.phase("read-only user and heartbeat"):
-        quick_start.add_new_uris()
-        quick_start.upgrade(persistence(is_enabled=False))
+        QuickStart(main).add_new_uris()
+        main.proxy.upgrade(production)
         removal = '--patch={"data": {"replica-uri": null}}'
         main.namespace.kubectl("patch", "secret/metastore-proxy", removal)
         wait_until_healthy(main)
-    assert database_users(main) == NEW_USERS
+    assert holders_of_the_owners_password(main) == []
     main.create_secret()
-    main.proxy.upgrade({"heartbeat": {"enabled": True}})
-    wait_until_healthy(main)
 
 
 def test_upgrade_without_a_values_file_keeps_the_values(main: Installation) -> None:
@@ -610,7 +621,7 @@ def test_database_outage_with_primary_nodes(main: Installation) -> None:
 
 
 def test_turning_persistence_on(main: Installation) -> None:
-    """The recovery tests use this layout, because the guide installs it."""
+    """The recovery tests use persistent caches, because the guide installs them."""
     main.storage.provide_cache_volumes(main.namespace)
     with main.phase("turning persistence on"):
         main.proxy.upgrade(persistence(is_enabled=True) | {"autoscaling": {"enabled": False}})

@@ -73,7 +73,8 @@ class Failover(Incident):
         (replica,) = self.cluster.nodes_with_role(Role.READ_REPLICA)
         script = page_script("reopen-shards").rstrip()
         script = script.replace("localhost:7380", f"127.0.0.1:{replica.rest_port}")
-        script = script.replace(guide.DOCUMENTED_URI, self.cluster.pair.standby_uri(DATABASE))
+        documented_uri = "'postgresql://quickwit_rw@primary:5432/quickwit'"
+        script = script.replace(documented_uri, self.cluster.pair.standby_uri(DATABASE))
 
         async def print_plan() -> str | None:
             output = await self.operator.run(f"{script} || true")

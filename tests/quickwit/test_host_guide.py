@@ -154,11 +154,13 @@ async def install(user, hosts):
 
 async def check_monitoring(user, host, searcher):
     """Follow step 9."""
-    rules = host.path("/etc/prometheus/rules")
+    rules = host.path("/etc/prometheus/metastore-proxy")
     rules.mkdir(parents=True)
     for file in RULE_FILES:
         shutil.copy(file, rules)
-    config = guide_script("scrape_configs")
+    config = guide_script("scrape_configs").replace(
+        '"router-host', '"replica-host:7580", "router-host'
+    )
     config = config.replace("searcher-host:7280", searcher.rest_url.removeprefix("http://"))
     await run(host, f"cat > /etc/prometheus/prometheus.yml <<'EOF'\n{config}EOF")
 
@@ -180,7 +182,7 @@ async def check_monitoring(user, host, searcher):
         return (
             "MetastoreProxySearchesFailing" in await get("rules")
             and '"job":"quickwit"' in await get(f"query?query={SEARCHES}")
-            and (await get("targets")).count('"health":"up"') == 4
+            and (await get("targets")).count('"health":"up"') == 5
         )
 
     prometheus.launch([find_program("prometheus"), *options], {})
@@ -190,19 +192,22 @@ async def check_monitoring(user, host, searcher):
         await prometheus.wait(0)
 
 
-def database_users(hosts):
-    """Return the users in every URI that the hosts' services, files and journals hold."""
+def passwords(hosts):
+    """Return the passwords that the hosts' services, files and journals hold."""
     files = [Path(f"/proc/{pid}/environ") for host in hosts for pid in host.process_ids().values()]
     for host in hosts:
         for directory in ("/etc/metastore-proxy", "/var/lib"):
             files += (path for path in host.path(directory).rglob("*") if path.is_file())
-    return {user for file in files for user in re.findall(rb"://(\w+):secret@", file.read_bytes())}
+    password = re.compile(rb"[:='](secret|reader|writer)[@'\0\n]")
+    return {match for file in files for match in password.findall(file.read_bytes())}
 
 
 async def upgrade(user, hosts, searcher):
     for host in reversed(hosts):
         await run(host, guide_script("systemctl stop"))
         await user.wait_until_searchable(searcher)
+        assert "up_to_date" in await run(host, guide_script("metastore-proxy migrate"))
+        await run(host, "metastore-proxy-as replica check-config")
         await run(host, guide_script("systemctl start"))
         await wait_for_status(host, "served by 2 replica nodes", "No problems detected")
 
@@ -246,7 +251,7 @@ async def test_installation_upgrade_runbook_and_recovery(user, hosts):
     host, _ = hosts
     searcher = await install(user, hosts)
     await check_monitoring(user, host, searcher)
-    assert database_users(hosts) == {b"quickwit_ro", b"quickwit_rw"}
+    assert passwords(hosts) == {b"reader", b"writer"}
     for caches in (host.path("/var/lib/metastore-proxy") for host in hosts):
         assert len(list(caches.rglob("*.sqlite"))) == 1
 
