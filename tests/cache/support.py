@@ -248,7 +248,14 @@ async def until_listed(cache: Cache, uid: IndexUid, expected: set[str]) -> None:
     """Wait until a cache lists exactly these splits."""
 
     async def is_listed() -> bool:
-        return cache.status.is_available and await listed(cache, uid) == expected
+        if not cache.status.is_available:
+            return False
+        splits = await response(cache, "ListSplits", query_json=list_request(uid).query_json)
+        if not isinstance(splits, list):
+            # The file can be replaced during the read, as when it is saved.
+            assert "the cache is closed" in str(splits)
+            return False
+        return {split["split_id"] for split in splits} == expected
 
     await until(is_listed, lambda: cache.status)
 
