@@ -68,6 +68,12 @@ class Feed:
         self.acknowledged.update(numbers)
         return True
 
+    async def send_flushing_batch(self) -> None:
+        """Send a batch that may be lost, because a late publish can cause the flush before it."""
+        earlier = set(self.acknowledged)
+        await self.send_batch()
+        self.acknowledged = earlier
+
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Send ten documents per second during a block."""

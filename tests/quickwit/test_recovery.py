@@ -75,7 +75,7 @@ class Recovery:
     async def kill_writers(self, *, flushes: bool = True) -> None:
         """Follow step 1."""
         if flushes:
-            await self.incident.operator.flush(self.first.send_batch)
+            await self.incident.operator.flush(self.first.send_flushing_batch)
         if self.is_first_recreated:
             await self.incident.wait_until_published(self.first)
         await self.incident.control_plane.kill()
