@@ -28,6 +28,7 @@ from tests.kubernetes.cluster import (
     PROXY_IMAGE,
     QUICKWIT_CHART,
     QUICKWIT_IMAGE,
+    RESOURCES,
     TIMEOUT_SECONDS,
     CommandError,
     Namespace,
@@ -191,8 +192,9 @@ class QuickStart:
         return self._run(installation_command("helm test"))
 
     def _run_with_values(self, command: str, changes: Values) -> None:
-        """Run a command with a copy of production.yaml that names the cluster's image."""
-        values = merge(YAML(typ="safe").load(PRODUCTION), {"image": image_values(PROXY_IMAGE)})
+        """Run a command with a copy of production.yaml, with the tests' image and CPU request."""
+        own = {"image": image_values(PROXY_IMAGE), "readReplica": RESOURCES}
+        values = merge(YAML(typ="safe").load(PRODUCTION), own)
         with tempfile.TemporaryDirectory() as directory:
             file = Path(directory, "values.yaml")
             file.write_text(json.dumps(merge(values, changes)))
