@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -105,15 +106,21 @@ def main(suites: Sequence[str], output: Path, **sizes: int) -> None:
     sys.exit(1 if exceeded else 0)
 
 
+def quickwit_version(binary: Path) -> str:
+    """Return a version such as `0.9.3`."""
+    return subprocess.check_output([binary, "--version"], text=True).split()[1]
+
+
 async def run_suites(names: Sequence[str], settings: Settings, output: Path) -> list[str]:
     """Run suites and save their results. Returns the names of those that exceed their limits."""
     exceeded = []
+    version = None if settings.quickwit is None else quickwit_version(settings.quickwit)
     async with open_environment(settings) as environment:
         for name in names:
             console.rule(name)
             report = Report()
             await SUITES[name](environment, report)
-            report.save(output / f"{name}.json")
+            report.save(output / f"{name}.json", version)
             if report.search_costs:
                 charts.draw_scaling(report.search_costs, output)
             if report.database_loads:

@@ -115,11 +115,12 @@ class Report:
         detail = f"{value:,.3f} vs. {baseline:,.3f} {unit}"
         self.add(name, value / baseline, "x", limit=limit, detail=detail)
 
-    def save(self, path: Path) -> None:
+    def save(self, path: Path, quickwit_version: str | None) -> None:
         """Write the results as JSON, with the conditions of the run."""
         document = {
             "version": __version__,
             "date": datetime.now(UTC).date(),
+            "quickwit": quickwit_version,
             "python": platform.python_version(),
             "python_build": python_build(),
             "cpu": cpu_model(),
