@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import re
 import signal
 import time
@@ -47,7 +48,7 @@ AFTERMATH_SECONDS: Final = 9 * 60
 OBSERVATION_SECONDS: Final = 20
 # Patroni's default `loop_wait`.
 PATRONI_LOOP_SECONDS: Final = 10
-# Quickwit lists dead members in every digest for an hour, and keeps contacting them.
+# Quickwit 0.9 lists dead members in every digest for an hour, and keeps contacting them.
 MAX_TRAFFIC_RATIO: Final = 2.5
 # Our processes have their own user, because the size of Quickwit's pool depends on its load.
 OUR_USER: Final = "proxy"
@@ -71,12 +72,12 @@ class Observation:
     sessions: dict[tuple[str, str], int]
     traffic: dict[str, int]
 
-    def assert_matches(self, before: Observation) -> None:
+    def assert_matches(self, before: Observation, max_traffic_ratio: float) -> None:
         assert self.statuses == before.statuses
         assert self.alerts == before.alerts
         assert self.sessions == before.sessions
         for service, rate in self.traffic.items():
-            assert 0 < rate < MAX_TRAFFIC_RATIO * before.traffic[service], service
+            assert 0 < rate < max_traffic_ratio * before.traffic[service], service
 
 
 async def read_status(node: NodeProcess) -> str:
@@ -262,12 +263,15 @@ async def test_cluster_returns_to_normal_after_routine_changes(
         peak = 0
         while time.monotonic() - ended_at < seconds:
             after = await site.observe(prometheus)
-            after.assert_matches(before)
+            after.assert_matches(before, max_traffic_ratio)
             peak = max(peak, sum(after.traffic.values()))
         report(f"after {change}: normal for {seconds} s, with at most {peak} B/s of gossip")
         await workload.wait_for_new_documents()
 
     indexer, searcher = site.members["indexer"], site.members["searcher"]
+    # On the main branch, Quickwit's own nodes drop a dead member at different times, and meanwhile
+    # keep sending its keys to each other. Their counters then say nothing about our nodes.
+    max_traffic_ratio = math.inf if await indexer.is_after_0_9() else MAX_TRAFFIC_RATIO
     async with (
         PrometheusServer(tmp_path, site.cluster.nodes, speedup=1) as prometheus,
         Workload(indexer, searcher, report).running() as workload,
