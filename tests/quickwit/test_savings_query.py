@@ -23,7 +23,7 @@ FROM public.pg_stat_statements, public.pg_stat_statements_info
 WHERE query !~ '<>'
     AND (query LIKE 'SELECT * FROM indexes%' OR query LIKE 'SELECT % FROM "splits"%' AND calls = $1)
 """
-TWO_NODES_PERCENT: Final = 6
+TWO_NODES_PERCENT: Final = 9
 
 
 async def test_savings_query_subtracts_sync_from_the_cost_of_searches(
