@@ -100,7 +100,8 @@ async def outage() -> AsyncIterator[InProcessCluster]:
         await create_sample_index(cluster.nodes["primary-1"], "web-logs")
         replicas = [cluster.nodes["replica-1"], cluster.nodes["replica-2"]]
         await until(lambda: all(map(has_cached_index, replicas)))
-        await until(lambda: not any(cluster.headlines()), cluster.headlines)
+        # On a busy machine, a login can time out, and a reader's next one comes 30 s later.
+        await until(lambda: not any(cluster.headlines()), cluster.headlines, timeout=90)
 
         await servers.pair.standby.stop()
         await servers.pair.primary.stop()
