@@ -89,7 +89,11 @@ async def test_seed_with_another_cluster_id_counts_only_during_a_rename(
     nodes.lagging.cluster_info.extra_cluster_ids.append("renamed")
     nodes.fresh.cluster_info = view([nodes.primary], [nodes.fresh])
     nodes.fresh.cluster_info.cluster_id = cluster_id
+    # The client does not wait for its first seed, so a faster second one would be the only view.
+    await nodes.fresh.stop()
     async with seeded(nodes.lagging, nodes.fresh) as client:
+        await nodes.fresh.start()
+        await client.wait_until(lambda backends: sum(b.state == "serving" for b in backends) >= 2)
         if is_merged:
             assert (await client.primary()).node_id == "primary"
         else:
