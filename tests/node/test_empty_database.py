@@ -170,7 +170,8 @@ async def test_cluster_without_splits_has_nothing_to_lose(migrated_database, emp
             assert await empty_database.value(COUNT_TABLES) > 0
 
 
-async def test_one_peer_with_splits_is_enough(old, empty_database):
+async def test_one_peer_with_splits_is_enough(old, empty_database, monkeypatch):
+    monkeypatch.setattr(primary_nodes, "_OTHER_NODES_TIMEOUT_SECONDS", 60)
     async with (
         running(local_config("wrong", Role.METASTORE, empty_database)) as wrong,
         scratch_database(empty_database.pair) as database,

@@ -169,6 +169,8 @@ async def test_hold_outlasts_a_restart_of_the_only_holder(holder, held, monkeypa
     await holder.close()
     await until(lambda: not is_live(held, "old"))
     await assert_stays_held(held)
+    # Otherwise, slow queries would postpone the check that notices the deleted file.
+    monkeypatch.setattr("proxy.cache.sync.saved_files.RECONCILE_CPU_SHARE", 1.0)
     async with running(holder.config) as restarted:
         await until(lambda: is_live(held, "old"))
         await assert_stays_held(held)
