@@ -68,26 +68,29 @@ SECTIONS: Final = {
         "Unsupported",
         "TlsError",
     ],
-    "Metrics": ["ClientObserver", "Rpc", "WriteQueue", "Code"],
+    "Metrics": ["ClientObserver", "Rpc", "Code"],
 }
 # Exports without a section. The introduction explains `SplitState`, and only nodes use the others.
-OMITTED_EXPORTS: Final = ("SplitState", "BackendSource", "TlsFiles")
+OMITTED_EXPORTS: Final = ("SplitState", "BackendSource", "TlsFiles", "WriteQueue")
 # Only nodes and the client itself use these members, attributes and parameters.
 INTERNAL_NAMES: Final = (
     "backend_source",
     "database_set",
     "effective_code",
+    "errors_after_partial_commit",
     "executor",
     "for_command",
     "from_config",
     "has_unknown_outcome",
     "is_application",
+    "is_cacheable",
     "new_call",
     "primary_database",
     "spooled_splits",
     "sqlstate",
     "to_json",
     "unknown",
+    "write_queue",
 )
 _CONSTRUCTED_BY_APPLICATIONS: Final = ("MetastoreClient", "ClientOptions")
 _CONFIG: Final[griffe2md.ConfigDict] = {

@@ -79,7 +79,6 @@ async def main() -> None:
             await asyncio.sleep(OUTAGE_SECONDS)
             await take_screenshot("status-light", replica.rest_url, 1100, 916)
             await take_screenshot("status-dark", replica.rest_url, 1100, 916, dark=True)
-            await take_screenshot("status-narrow", replica.rest_url, 500, 934)
             for load in loads:
                 load.cancel()
 
