@@ -89,7 +89,7 @@ async def cluster(dedicated_pair: PostgresPair, tmp_path: Path) -> AsyncIterator
 @asynccontextmanager
 async def deployed(cluster: Cluster, release: Release) -> AsyncIterator[Workload]:
     """Start all nodes from a release, and publish some splits through the first one."""
-    await migrate(cluster, release)
+    await migrate(cluster, release, "--create")
     await release.start(*cluster.nodes)
     async with AsyncExitStack() as stack:
         sql = await stack.enter_async_context(cluster.pair.primary.connection(DATABASE))
@@ -108,9 +108,8 @@ async def deployed(cluster: Cluster, release: Release) -> AsyncIterator[Workload
         yield workload
 
 
-async def migrate(cluster: Cluster, release: Release) -> None:
+async def migrate(cluster: Cluster, release: Release, *options: str) -> None:
     uri = cluster.pair.primary_uri(DATABASE)
-    options = ["--create"] if release is CURRENT else []
     await asyncio.to_thread(run, *release.command, "migrate", *options, QW_METASTORE_URI=uri)
     await cluster.pair.wait_caught_up()
 
