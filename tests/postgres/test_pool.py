@@ -171,6 +171,7 @@ async def test_queries_wait_for_a_restarting_database(
     async with opened(server.uri(), SMALL_POOL) as database:
         assert await QueryRunner(database).fetchval("SELECT 1") == 1
         await server.stop(mode)
+        await until(lambda: database.pool.stats().open == 0)
         reads = [asyncio.create_task(QueryRunner(database).fetchval("SELECT 1")) for _ in range(10)]
         await until(lambda: database.pool.stats().waiting)
         await asyncio.sleep(0.3)
@@ -187,6 +188,7 @@ async def test_wait_for_a_stopped_database_is_limited(
     async with opened(server.uri(), PoolSettings()) as database:
         await server.stop()
         try:
+            await until(lambda: database.pool.stats().open == 0)
             started = time.monotonic()
             with pytest.raises(errors.Db, match="Connect call failed") as caught:
                 await QueryRunner(database).fetchval("SELECT 1")
