@@ -132,6 +132,16 @@ class Failover(Incident):
         documents = [{"number": item, "timestamp": FIRST_TIMESTAMP + item} for item in numbers]
         await feed.send("\n".join(map(json.dumps, documents)))
 
+    async def send_through_another_node(self, feed: Feed) -> None:
+        """Step 7, after the control plane has deleted a shard that it had just opened."""
+        assert any("shard not found" in node.log_path.read_text() for node in self.indexers)
+        usual = feed.send
+        path = f"/api/v1/{feed.index_id}/ingest"
+        feed.send = lambda body: self.indexer.request("POST", path, data=body)
+        assert await feed.send_batch()
+        feed.send = usual
+        self.report(f"{feed.index_id}: rejected until another node received a document")
+
     async def status(self) -> str:
         (replica,) = self.cluster.nodes_with_role(Role.READ_REPLICA)
         return await read_text(replica, "/status.txt")

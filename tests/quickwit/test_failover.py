@@ -167,6 +167,8 @@ async def test_synchronous_failover_loses_nothing_and_does_not_page(failover: Fa
         # Longer than the grace period for a missing shard, and the next check.
         async with new.running():
             await asyncio.sleep(45)
+    if not await new.send_batch():
+        await failover.send_through_another_node(new)
     for feed in (old, new):
         await failover.publish_batch(feed)
         found = await failover.searchable(feed, feed.acknowledged)
