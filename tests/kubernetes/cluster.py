@@ -101,7 +101,9 @@ class Namespace:
         )
 
     def execute(self, pod: str, *command: str, stdin: str = "") -> str:
-        return self.kubectl("exec", "--stdin", pod, "--", *command, stdin=stdin)
+        # A container can miss the end of an empty input, and wait for it forever.
+        flags = ["--stdin"] if stdin else []
+        return self.kubectl("exec", *flags, pod, "--", *command, stdin=stdin)
 
     def pods(self, release: str, component: str) -> dict[str, bool]:
         """Return whether each pod of a component is ready, leaving out terminating pods."""
